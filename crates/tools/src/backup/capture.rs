@@ -84,6 +84,9 @@ struct Schedule {
 
 impl Capture {
     /// Claims a name in the target, which must have the id if one is given. With `take_over`, it may belong to another cluster so far.
+    ///
+    /// # Errors
+    /// Fails if the target has another id, belongs to another cluster, or has points that this cluster has not reached.
     pub async fn begin(setup: Setup, id: Option<TargetId>, take_over: bool) -> Result<Capture> {
         let target = &setup.target;
         // In this order, the cluster is at least as far as each point.

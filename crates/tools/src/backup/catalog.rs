@@ -202,6 +202,9 @@ impl Catalog {
     }
 
     /// Returns the last point that the flags allow.
+    ///
+    /// # Errors
+    /// Fails if no complete backup has such a point.
     pub fn select(&self, wanted: &PointInTime) -> Result<&Dated> {
         let url = &self.target;
         let is_wanted =

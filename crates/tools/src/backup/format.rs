@@ -131,6 +131,9 @@ pub fn key_of(file: &[u8]) -> Option<KeyId> {
 }
 
 /// Compresses and encrypts a message. The result is valid only under this name.
+///
+/// # Errors
+/// `Local` if the system has no random numbers.
 pub fn pack(key: &Key, name: &str, content: &[u8]) -> Result<Bytes> {
     let salt: Salt = hex::random().map_err(|error| Fault::local("encrypting", error))?;
     let mut file = header(key.id());

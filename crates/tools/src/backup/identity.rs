@@ -38,6 +38,9 @@ pub struct Identity {
 
 impl Identity {
     /// With `wanted`, the target is taken to be that of this backup.
+    ///
+    /// # Errors
+    /// `WrongKey` if the backups need another key. Also fails if the files don't show which target this is.
     pub async fn read(target: &Target, wanted: Option<&str>) -> Result<Identity> {
         let directories = target.directories().await?;
         let file = match target.get(TARGET_FILE).await {

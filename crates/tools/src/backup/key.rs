@@ -48,6 +48,9 @@ impl Key {
     }
 
     /// Returns the key that the flags, the environment or the machine provide.
+    ///
+    /// # Errors
+    /// Fails if the chosen file can't be read or holds no key. It never falls back to the public key then.
     pub fn load(args: &KeyArgs) -> Result<Key> {
         if args.no_key {
             return Ok(Key::public());
@@ -129,6 +132,9 @@ where
 }
 
 /// Creates a file with a new key, which only its owner can read.
+///
+/// # Errors
+/// `Local` if the file exists, and `Usage` for stdin.
 pub fn generate(path: &Path) -> Result<()> {
     if input::is_stdin(path) {
         return Err(Fault::Usage(

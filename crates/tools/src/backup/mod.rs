@@ -8,6 +8,18 @@
 //! - Reading: [`identity`] says which target this is, the [`catalog`] what it holds, and the [`timeline`] in which order.
 //!   [`inspect`], [`prune`] and [`mod@restore`] act on that, once [`verify`] has read the files.
 //! - Files: a [`Target`] stores them. [`names`], [`mod@format`] and [`key`] make them impossible to forge.
+//!
+//! # Errors
+//!
+//! All parts return a [`Fault`]. A function has its own section only if it adds a cause, or handles one of these:
+//!
+//! | fault | cause | what callers may conclude |
+//! |---|---|---|
+//! | `Local` | The target can't be reached, read or written. | Nothing about a backup. Try again. |
+//! | `Damage` | A file is missing, corrupted or forged. | This lasts, so report it, or use another point. |
+//! | `WrongKey` | The target was written with another key. | No file can be trusted or removed. |
+//! | `Call` | The cluster has failed, or the operation is refused. | Its reason says whether to try again. |
+//! | `Usage` | The flags are invalid. | Only the operator can fix it. |
 
 pub mod args;
 mod capture;

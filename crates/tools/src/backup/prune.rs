@@ -84,6 +84,9 @@ async fn report_damage(plan: &Plan, catalog: &Catalog, cluster: &Cut, client: &C
 }
 
 /// Decides which backups to remove. From the newest on, it keeps all until one has proved to be intact now.
+///
+/// # Errors
+/// Fails if the target belongs to another cluster. Damage is part of the plan instead.
 pub async fn plan(
     catalog: &Catalog,
     cluster: &Cut,

@@ -47,6 +47,8 @@ impl Sums {
         partitions.filter(|(_, copy)| differs(copy)).map(|(state, _)| state.partition).collect()
     }
 
+    /// # Errors
+    /// `Damage` if the changes of a partition don't add up to its hash.
     pub fn check(&self, name: &PointName, point: &Point) -> Result<()> {
         let Some(partition) = self.mismatches(point).into_iter().next() else { return Ok(()) };
         Err(Fault::Damage(format!(
@@ -76,6 +78,9 @@ async fn point_in(target: &Target, file: String) -> Result<Point> {
 }
 
 /// Reads a point from its own file, or else from the end of its backup.
+///
+/// # Errors
+/// `Damage` if both files are bad.
 pub async fn point(target: &Target, name: &PointName) -> Result<Point> {
     match point_in(target, name.file(&target.key)).await {
         Err(damage @ Fault::Damage(_)) => match point_in(target, name.end_file(&target.key)).await {
@@ -109,6 +114,9 @@ impl Verdict {
 }
 
 /// Verifies the points of a backup in order, and advances `bar` for each segment.
+///
+/// # Errors
+/// Fails only if the target can't be read. Damage is part of the verdict.
 pub async fn backup(target: &Target, backup: &Backup, bar: &ProgressBar) -> Result<Verdict> {
     let mut verdict = Verdict::default();
     let mut sums = Sums::default();

@@ -57,6 +57,8 @@ impl Target {
         Target::with_key(&place.target, Key::load(&place.key)?)
     }
 
+    /// # Errors
+    /// `Usage` for an invalid URL. The target need not exist.
     pub fn with_key(url: &str, key: Key) -> Result<Target> {
         let failed = |error| Fault::local(format!("opening \"{url}\""), error);
         let (url, store): (String, Arc<dyn Store>) =
@@ -89,6 +91,9 @@ impl Target {
     }
 
     /// Reads and authenticates a file.
+    ///
+    /// # Errors
+    /// `Damage` if the file is missing, or was not written under this name with this key.
     pub async fn read<M: Content>(&self, name: String) -> Result<M> {
         let file = self.get(&name).await?.ok_or_else(|| self.damage(&name, "is missing"))?;
         let target = self.clone();
@@ -108,6 +113,8 @@ impl Target {
         created.map_err(|error| Fault::local(format!("creating {self}/{name}"), error))
     }
 
+    /// # Errors
+    /// `Local`. The whole file may exist nevertheless.
     pub async fn put(&self, name: &str, file: Bytes) -> Result<()> {
         let partial = names::partial(&self.key, name, random()? as u32);
         self.store
@@ -117,6 +124,9 @@ impl Target {
     }
 
     /// Returns `None` if there is no such file.
+    ///
+    /// # Errors
+    /// `Damage` if the store reports the file as invalid, such as one that is too large.
     pub async fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
         found(self.store.get(name, FILE_BYTES_MAX).await).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => self.damage(name, &format!("can't be read: {error}")),
@@ -124,6 +134,8 @@ impl Target {
         })
     }
 
+    /// # Errors
+    /// `Local`. A missing file is no error.
     pub async fn delete(&self, name: &str) -> Result<()> {
         let deleted = found(self.store.delete(name).await);
         deleted.map(drop).map_err(|error| Fault::local(format!("removing {self}/{name}"), error))
@@ -134,6 +146,9 @@ impl Target {
     }
 
     /// Files that are added or removed meanwhile may be missing.
+    ///
+    /// # Errors
+    /// `Damage` without the permission to list the directory.
     pub async fn files(&self, directory: &str) -> Result<Vec<File>> {
         let files = self.store.files(directory).await;
         files.map_err(|error| match error.kind() {

@@ -26,6 +26,9 @@ pub struct Replay {
 
 impl Replay {
     /// Reads a point. If its file is damaged, a salvage takes the one before it.
+    ///
+    /// # Errors
+    /// `Damage` if the point can't be used, and no earlier one may take its place.
     pub async fn open(
         catalog: &Catalog,
         selected: &Dated,
@@ -86,6 +89,9 @@ impl Replay {
     }
 
     /// Reads all files, so that a damaged backup fails before the cluster changes.
+    ///
+    /// # Errors
+    /// `Damage` for the first bad segment. A salvage records it as a loss instead.
     pub async fn verify(&mut self, printer: &Printer, mut visit: impl FnMut(&Replay, &Frame)) -> Result<()> {
         let mut sums = Sums::default();
         let mut losses = self.losses.take();

@@ -75,6 +75,8 @@ impl Losses {
         self.note(damage);
     }
 
+    /// # Errors
+    /// `Damage` if too many segments are lost to keep track of them.
     pub fn lose_segment(&mut self, number: u64, damage: String) -> Result<()> {
         if self.segments.len() >= SEGMENTS_MAX {
             return Err(Fault::Damage(format!("{damage}, like over a million other files")));
