@@ -12,8 +12,8 @@ import (
 //
 // It takes one of two options: [WithStale], or [WithTTL], which also makes the key expire after that time, as a session
 // should.
-func (c *Client) Get(ctx context.Context, key string, opts ...Option) (Record, error) {
-	o, err := collect("Get", opts, ofStale|ofTTL)
+func (c *Client) Get(ctx context.Context, key string, opts ...GetOption) (Record, error) {
+	o, err := collect("Get", opts)
 	if err := cmp.Or(checkKey(key), err); err != nil {
 		return Record{}, err
 	}
@@ -49,24 +49,24 @@ func (c *Client) getAndTouch(ctx context.Context, key string, ttl time.Duration)
 
 // Put sets a key. Without [WithTTL] or [WithKeepTTL], the key never expires, even if it did before. The other options are
 // the preconditions [IfAbsent], [IfExists] and [IfETag].
-func (c *Client) Put(ctx context.Context, key, value string, opts ...Option) (Outcome, error) {
+func (c *Client) Put(ctx context.Context, key, value string, opts ...PutOption) (Outcome, error) {
 	return c.write(ctx, OpPut(key, value, opts...))
 }
 
 // Delete deletes a key, and reports whether it existed. The options are [IfExists] and [IfETag].
-func (c *Client) Delete(ctx context.Context, key string, opts ...Option) (existed bool, err error) {
+func (c *Client) Delete(ctx context.Context, key string, opts ...Precondition) (existed bool, err error) {
 	outcome, err := c.write(ctx, OpDelete(key, opts...))
 	return outcome.Existed, err
 }
 
 // Touch makes a key expire after ttl, and reports whether it exists. The options are [IfExists] and [IfETag].
-func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration, opts ...Option) (exists bool, err error) {
+func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration, opts ...Precondition) (exists bool, err error) {
 	outcome, err := c.write(ctx, OpTouch(key, ttl, opts...))
 	return outcome.Existed, err
 }
 
 // Persist removes the time to live of a key, and reports whether it exists. The options are [IfExists] and [IfETag].
-func (c *Client) Persist(ctx context.Context, key string, opts ...Option) (exists bool, err error) {
+func (c *Client) Persist(ctx context.Context, key string, opts ...Precondition) (exists bool, err error) {
 	outcome, err := c.write(ctx, OpPersist(key, opts...))
 	return outcome.Existed, err
 }
@@ -75,7 +75,7 @@ func (c *Client) Persist(ctx context.Context, key string, opts ...Option) (exist
 // applies to such a key. The other options are the preconditions of [Client.Put].
 //
 // It fails with [ErrConditionFailed] if the value is no integer, or if the sum does not fit into 64 bits.
-func (c *Client) Add(ctx context.Context, key string, delta int64, opts ...Option) (sum int64, err error) {
+func (c *Client) Add(ctx context.Context, key string, delta int64, opts ...AddOption) (sum int64, err error) {
 	outcome, err := c.write(ctx, OpAdd(key, delta, opts...))
 	return outcome.Sum, err
 }

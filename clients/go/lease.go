@@ -70,7 +70,7 @@ type lease struct {
 type claim func(*lease) (Outcome, error)
 
 // byPut writes the key. It is held if enough of its time to live is left.
-func byPut(precondition ...Option) claim {
+func byPut(precondition ...PutOption) claim {
 	return func(l *lease) (Outcome, error) {
 		startedAt := clock.Now()
 		own, err := l.put(precondition)
@@ -188,7 +188,7 @@ func (l *lease) run(start claim) {
 }
 
 // put keeps repeating a write that is in doubt. Only its request id can tell it from another's put of the same value.
-func (l *lease) put(precondition []Option) (Outcome, error) {
+func (l *lease) put(precondition []PutOption) (Outcome, error) {
 	op := OpPut(l.key, l.value, append(precondition, WithTTL(l.ttl))...)
 	if op.err != nil {
 		return Outcome{}, op.err

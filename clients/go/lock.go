@@ -27,19 +27,19 @@ type Lock struct {
 //
 // A process can hang, and continue after it has lost its lock. So let your writes depend on [Lock.Condition], and send
 // [Lock.FencingToken] to other resources.
-func (c *Client) Lock(ctx context.Context, name string, opts ...Option) (*Lock, error) {
+func (c *Client) Lock(ctx context.Context, name string, opts ...LockOption) (*Lock, error) {
 	return c.lock(ctx, name, opts, (*waiter).acquire)
 }
 
 // TryLock is like [Client.Lock], but fails with [ErrLockTaken] instead of waiting. It has the deadline of other calls.
-func (c *Client) TryLock(ctx context.Context, name string, opts ...Option) (*Lock, error) {
+func (c *Client) TryLock(ctx context.Context, name string, opts ...LockOption) (*Lock, error) {
 	ctx, cancel := c.limit(ctx)
 	defer cancel()
 	return c.lock(ctx, name, opts, (*waiter).arrive)
 }
 
-func (c *Client) lock(ctx context.Context, name string, opts []Option, get func(*waiter, context.Context) (*lease, error)) (*Lock, error) {
-	o, errOfOptions := collect("Lock", opts, ofTTL|ofValue)
+func (c *Client) lock(ctx context.Context, name string, opts []LockOption, get func(*waiter, context.Context) (*lease, error)) (*Lock, error) {
+	o, errOfOptions := collect("Lock", opts)
 	if !o.has(ofValue) {
 		o.value = holderID()
 	}

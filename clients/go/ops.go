@@ -20,8 +20,8 @@ type Op struct {
 }
 
 // OpPut sets a key, with the options of [Client.Put].
-func OpPut(key, value string, opts ...Option) Op {
-	o, err := collect("Put", opts, ofPrecondition|ofTTL|ofKeepTTL)
+func OpPut(key, value string, opts ...PutOption) Op {
+	o, err := collect("Put", opts)
 	if o.has(ofTTL) && o.has(ofKeepTTL) {
 		err = invalid("WithTTL conflicts with WithKeepTTL; use only one of them")
 	}
@@ -38,32 +38,29 @@ func OpPut(key, value string, opts ...Option) Op {
 }
 
 // OpDelete deletes a key, with the options of [Client.Delete].
-func OpDelete(key string, opts ...Option) Op {
-	o, err := collect("Delete", opts, ofPrecondition)
-	if o.precondition.GetAbsent() {
-		err = invalid("a delete with IfAbsent would do nothing; leave the option out")
-	}
+func OpDelete(key string, opts ...Precondition) Op {
+	o, err := collect("Delete", opts)
 	request := &v1.DeleteRequest{Key: []byte(key), Precondition: o.precondition}
 	return newOp(key, &v1.TxnOperation{Operation: &v1.TxnOperation_Delete{Delete: request}}, err)
 }
 
 // OpTouch makes a key expire after ttl, with the options of [Client.Touch].
-func OpTouch(key string, ttl time.Duration, opts ...Option) Op {
-	o, err := collect("Touch", opts, ofPrecondition)
+func OpTouch(key string, ttl time.Duration, opts ...Precondition) Op {
+	o, err := collect("Touch", opts)
 	touch := &v1.TouchRequest{Key: []byte(key), TtlMs: uint64(ttl.Milliseconds()), Precondition: o.precondition}
 	return newOp(key, &v1.TxnOperation{Operation: &v1.TxnOperation_Touch{Touch: touch}}, cmp.Or(err, checkTTL(ttl)))
 }
 
 // OpPersist removes the time to live of a key, with the options of [Client.Persist].
-func OpPersist(key string, opts ...Option) Op {
-	o, err := collect("Persist", opts, ofPrecondition)
+func OpPersist(key string, opts ...Precondition) Op {
+	o, err := collect("Persist", opts)
 	touch := &v1.TouchRequest{Key: []byte(key), Persist: true, Precondition: o.precondition}
 	return newOp(key, &v1.TxnOperation{Operation: &v1.TxnOperation_Touch{Touch: touch}}, err)
 }
 
 // OpAdd adds to a counter, with the options of [Client.Add].
-func OpAdd(key string, delta int64, opts ...Option) Op {
-	o, err := collect("Add", opts, ofPrecondition|ofTTL)
+func OpAdd(key string, delta int64, opts ...AddOption) Op {
+	o, err := collect("Add", opts)
 	add := &v1.AddRequest{Key: []byte(key), Delta: delta, Precondition: o.precondition, TtlMs: uint64(o.ttl.Milliseconds())}
 	return newOp(key, &v1.TxnOperation{Operation: &v1.TxnOperation_Add{Add: add}}, err)
 }
@@ -75,8 +72,8 @@ func OpGet(key string) Op {
 
 // OpScan reads a range in a transaction. The range must be within one tag, such as Prefix("{jobs}/"). The options are
 // [WithLimit], [WithKeysOnly] and [WithReverse].
-func OpScan(keys Keys, opts ...Option) Op {
-	o, err := collect("OpScan", opts, ofLimit|ofKeysOnly|ofReverse)
+func OpScan(keys Keys, opts ...RangeOption) Op {
+	o, err := collect("OpScan", opts)
 	scan := &v1.TxnScan{
 		Start:    []byte(keys.start),
 		End:      []byte(keys.end),

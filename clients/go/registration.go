@@ -17,8 +17,8 @@ type Registration struct {
 //
 // This overwrites the key, so a restarted process need not wait for its predecessor's. If the key expires in an outage, or
 // is deleted, it is written again. If someone else overwrites it, it is left alone until that value is gone.
-func (c *Client) Register(ctx context.Context, key, value string, opts ...Option) (*Registration, error) {
-	o, errOfOptions := collect("Register", opts, ofTTL)
+func (c *Client) Register(ctx context.Context, key, value string, opts ...TTLOption) (*Registration, error) {
+	o, errOfOptions := collect("Register", opts)
 	t, err := termsOf(key, value, o, byRewrite)
 	if err := cmp.Or(errOfOptions, err); err != nil {
 		return nil, err

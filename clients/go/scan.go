@@ -28,8 +28,8 @@ const maxUnread = 200 * time.Millisecond
 // others get that time again. The body of the loop can take as long as it likes.
 //
 // A stale scan returns the records of all partitions that it can read, and then an error that names the others.
-func (c *Client) Scan(ctx context.Context, keys Keys, opts ...Option) iter.Seq2[Record, error] {
-	o, err := collect("Scan", opts, ofLimit|ofKeysOnly|ofReverse|ofStale)
+func (c *Client) Scan(ctx context.Context, keys Keys, opts ...ScanOption) iter.Seq2[Record, error] {
+	o, err := collect("Scan", opts)
 	return func(yield func(Record, error) bool) {
 		err := cmp.Or(err, keys.check())
 		if err == nil {

@@ -104,27 +104,27 @@ func (tx *Tx) Require(condition Condition) {
 }
 
 // Put sets a key at the end of the transaction, with the options of [Client.Put].
-func (tx *Tx) Put(key, value string, opts ...Option) {
+func (tx *Tx) Put(key, value string, opts ...PutOption) {
 	tx.write(OpPut(key, value, opts...))
 }
 
 // Delete deletes a key at the end of the transaction.
-func (tx *Tx) Delete(key string, opts ...Option) {
+func (tx *Tx) Delete(key string, opts ...Precondition) {
 	tx.write(OpDelete(key, opts...))
 }
 
 // Add adds to a counter at the end of the transaction. This does not read it, so it causes no conflict.
-func (tx *Tx) Add(key string, delta int64, opts ...Option) {
+func (tx *Tx) Add(key string, delta int64, opts ...AddOption) {
 	tx.write(OpAdd(key, delta, opts...))
 }
 
 // Touch makes a key expire after ttl, counted from the end of the transaction.
-func (tx *Tx) Touch(key string, ttl time.Duration, opts ...Option) {
+func (tx *Tx) Touch(key string, ttl time.Duration, opts ...Precondition) {
 	tx.write(OpTouch(key, ttl, opts...))
 }
 
 // Persist removes the time to live of a key at the end of the transaction.
-func (tx *Tx) Persist(key string, opts ...Option) {
+func (tx *Tx) Persist(key string, opts ...Precondition) {
 	tx.write(OpPersist(key, opts...))
 }
 

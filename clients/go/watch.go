@@ -79,8 +79,8 @@ type Watcher struct {
 // records arrive, it may only show the result of several changes to a key.
 //
 // It lasts until the context ends or you close it. If you only need the current values, use [Client.LiveMap].
-func (c *Client) Watch(ctx context.Context, keys Keys, opts ...Option) (*Watcher, error) {
-	o, err := collect("Watch", opts, ofChangesOnly|ofKeysOnly|ofTouches|ofSynced|ofPosition)
+func (c *Client) Watch(ctx context.Context, keys Keys, opts ...WatchOption) (*Watcher, error) {
+	o, err := collect("Watch", opts)
 	if err != nil {
 		return nil, err
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"strconv"
 	"strings"
@@ -27,8 +28,7 @@ func TestWrongArgumentsAreRejectedAndWriteNothing(t *testing.T) {
 		`"\xff" is not an ETag`:             errOf(kv.Txn(ctx).If(rushkv.HasETag("k", "\xff")).Then(good).Commit()),
 		"IfExists conflicts":                errOf(kv.Put(ctx, "k", "", rushkv.IfAbsent(), rushkv.IfExists())),
 		"conflicts with WithKeepTTL":        errOf(kv.Put(ctx, "k", "", rushkv.WithKeepTTL(), rushkv.WithTTL(time.Hour))),
-		"does not take the option":          errOf(kv.Put(ctx, "k", "", rushkv.WithStale())),
-		"an option of Put is the zero":      errOf(kv.Put(ctx, "k", "", rushkv.Option{})),
+		"an option of Put is nil":           errOf(kv.Put(ctx, "k", "", nil)),
 		"a condition is the zero value":     errOf(kv.Txn(ctx).If(rushkv.Condition{}).Then(good).Commit()),
 		"an operation is the zero value":    errOf(kv.Batch(ctx, good, rushkv.Op{})),
 		"only takes writes":                 errOf(kv.Batch(ctx, good, rushkv.OpGet("k"))),
@@ -52,7 +52,25 @@ func TestWrongArgumentsAreRejectedAndWriteNothing(t *testing.T) {
 	wantError(t, errOf(kv.Get(ctx, "k")), rushkv.ErrNotFound)
 }
 
-func keysOf(t *testing.T, kv *rushkv.Client, keys rushkv.Keys, opts ...rushkv.Option) (found []string) {
+func TestWrongOptionsDoNotCompile(t *testing.T) {
+	for _, wrong := range []struct{ constructor, call any }{
+		{rushkv.WithStale, rushkv.OpPut},
+		{rushkv.WithStale, rushkv.OpScan},
+		{rushkv.WithTTL, rushkv.OpDelete},
+		{rushkv.WithKeepTTL, rushkv.OpAdd},
+		{rushkv.IfAbsent, rushkv.OpTouch},
+		{rushkv.IfAbsent, (*rushkv.Client).Get},
+		{rushkv.WithLimit, (*rushkv.Client).Watch},
+		{rushkv.WithValue, (*rushkv.Client).Register},
+	} {
+		option, call := reflect.TypeOf(wrong.constructor).Out(0), reflect.TypeOf(wrong.call)
+		if option.AssignableTo(call.In(call.NumIn() - 1).Elem()) {
+			t.Errorf("%v takes a %v", call, option)
+		}
+	}
+}
+
+func keysOf(t *testing.T, kv *rushkv.Client, keys rushkv.Keys, opts ...rushkv.ScanOption) (found []string) {
 	t.Helper()
 	for record, err := range kv.Scan(t.Context(), keys, opts...) {
 		wantError(t, err, nil)

@@ -88,10 +88,6 @@ func (d *driver) respond(r request) map[string]any {
 }
 
 func (d *driver) run(ctx context.Context, r request) (any, error) {
-	var opts []rushkv.Option
-	if r.TTL != nil {
-		opts = append(opts, rushkv.WithTTL(r.TTL.duration()))
-	}
 	handle, _ := d.handles.Load(r.Handle)
 	switch r.Op {
 	case "get":
@@ -101,7 +97,7 @@ func (d *driver) run(ctx context.Context, r request) (any, error) {
 		}
 		return string(record.Value), err
 	case "put":
-		_, err := d.kv.Put(ctx, r.Key, *r.Value, opts...)
+		_, err := d.kv.Put(ctx, r.Key, *r.Value, withTTL[rushkv.PutOption](r)...)
 		return nil, err
 	case "add":
 		return d.kv.Add(ctx, r.Key, 1)
@@ -126,6 +122,7 @@ func (d *driver) run(ctx context.Context, r request) (any, error) {
 		event, err := handle.(*rushkv.Watcher).Next(ctx)
 		return []string{event.Kind.String(), event.Key, string(event.Value)}, err
 	case "lock":
+		opts := withTTL[rushkv.LockOption](r)
 		if r.Value != nil {
 			opts = append(opts, rushkv.WithValue(*r.Value))
 		}
@@ -136,7 +133,7 @@ func (d *driver) run(ctx context.Context, r request) (any, error) {
 		d.handles.Store(r.Handle, lock)
 		return lock.FencingToken(), nil
 	case "register":
-		registration, err := d.kv.Register(ctx, r.Key, *r.Value, opts...)
+		registration, err := d.kv.Register(ctx, r.Key, *r.Value, withTTL[rushkv.TTLOption](r)...)
 		d.handles.Store(r.Handle, registration)
 		return nil, err
 	case "held":
@@ -151,6 +148,13 @@ func (d *driver) run(ctx context.Context, r request) (any, error) {
 		return nil, closeHandle(ctx, handle)
 	}
 	return nil, fmt.Errorf("unknown request %q", r.Op)
+}
+
+func withTTL[O any](r request) []O {
+	if r.TTL == nil {
+		return nil
+	}
+	return []O{rushkv.WithTTL(r.TTL.duration()).(O)}
 }
 
 func (d *driver) take(ctx context.Context, r request) (taken any, err error) {
@@ -169,7 +173,7 @@ func (d *driver) take(ctx context.Context, r request) (taken any, err error) {
 }
 
 func (d *driver) watch(ctx context.Context, r request) error {
-	var opts []rushkv.Option
+	var opts []rushkv.WatchOption
 	if r.ChangesOnly {
 		opts = append(opts, rushkv.WithChangesOnly())
 	}
