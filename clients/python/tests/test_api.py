@@ -189,7 +189,12 @@ def test_asyncio_has_the_same_methods(name):
         methods = inspect.getmembers(getattr(module, name), inspect.isfunction)
         return {it: re.sub(r"Awaitable\[_T]", "_T", str(inspect.signature(method))) for it, method in methods if it[0] != "_"}
 
+    def details(module):
+        methods = inspect.getmembers(getattr(module, name), inspect.isfunction)
+        return {it: (method.__doc__ or "").partition("\n\n")[2] for it, method in methods if it[0] != "_"}
+
     assert signatures(rushkv) == signatures(rushkv.asyncio)
+    assert details(rushkv) == details(rushkv.asyncio)
 
 
 def test_an_interrupted_scan_never_looks_complete(shared, kv, key):

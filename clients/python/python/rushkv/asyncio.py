@@ -1,4 +1,4 @@
-"""The client for asyncio. It has the methods of the blocking one, whose docstrings have the details.
+"""The client for asyncio. It has the methods of the blocking one.
 
     kv = rushkv.asyncio.connect()
     await kv.put("greeting", "hello")
@@ -30,15 +30,33 @@ _T = TypeVar("_T")
 def connect(
     url: str | None = None, *, timeout: Seconds = 5, ca_file: str | os.PathLike[str] | None = None, token: str | None = None
 ) -> Client:
-    """Return a client. It connects with its first call, and then finds the other nodes."""
+    """Return a client. It connects with its first call, and then finds the other nodes.
+
+    Args:
+        url: `rushkv://TOKEN@host:port,host:port/?ca=HASH` as `rushkvctl user add` prints it, or `host:port,host:port` for a
+            cluster without TLS. The default is `$RUSHKV_URL`, or the other variables of `rushkv-cli`, or `localhost:8080`.
+        timeout: The limit for each call, including its retries.
+        ca_file: A PEM file with the certificate authorities to trust, instead of the one in the URL.
+        token: The token, if it is not in the URL.
+    """
     return Client(url, timeout=timeout, ca_file=ca_file, token=token)
 
 
 class Client(BaseClient):
-    """A client for a cluster. Create one for each program: it works in all event loops, and after a fork."""
+    """A client for a cluster. Create one for each program: it works in all event loops, and after a fork.
+
+    Keys have 1 byte to 4 KiB, and values up to 1 MiB. Times are seconds or `timedelta`s. A call retries until its timeout, and
+    each write takes effect at most once. Any call can raise `InvalidArgument`, `AccessDenied` and `Unavailable`, and any write
+    `OutcomeUnknown`.
+    """
 
     async def get(self, key: Key, *, ttl: Seconds | None = None, stale: bool = False) -> bytes | None:
-        """Return the value of a key, or None. It reflects each write that was acknowledged before."""
+        """Return the value of a key, or None. It reflects each write that was acknowledged before.
+
+        Args:
+            ttl: Also make the key expire after this time, as a session should.
+            stale: Read any replica. This works without a majority, but the value may be outdated.
+        """
         found = await wait_for(self._get(key, ttl, stale))
         return None if found is None else bytes(found[1])
 
@@ -58,7 +76,17 @@ class Client(BaseClient):
         self, key: Key, value: Value, *, ttl: Seconds | None = None, keep_ttl: bool = False,
         if_absent: bool = False, if_exists: bool = False, if_etag: str = ANY_ETAG,
     ) -> Outcome:
-        """Set a key. When this returns, a majority of its replicas have the write on disk."""
+        """Set a key. When this returns, a majority of its replicas have the write on disk.
+
+        Args:
+            ttl: The time until the key expires, at least 1 ms. Without it or `keep_ttl`, the key never expires.
+            keep_ttl: Keep the time at which the key expires.
+            if_absent, if_exists: Write only if the key does not exist, or does.
+            if_etag: Write only if the value is unchanged since it had this ETag.
+
+        Raises:
+            ConditionFailed: The condition does not hold.
+        """
         put = Put(key, value, ttl=ttl, keep_ttl=keep_ttl, if_absent=if_absent, if_exists=if_exists, if_etag=if_etag)
         return Outcome._make(await wait_for(self._write(put)))
 
@@ -75,29 +103,53 @@ class Client(BaseClient):
         return Outcome._make(await wait_for(self._write(Persist(key)))).existed
 
     async def add(self, key: Key, delta: int = 1, *, ttl: Seconds | None = None) -> int:
-        """Add to a counter, and return the sum. A missing key counts as 0, and then expires after `ttl`."""
+        """Add to a counter, and return the sum. A missing key counts as 0, and then expires after `ttl`.
+
+        Raises:
+            ConditionFailed: The value is no integer, or the sum does not fit into 64 bits.
+        """
         return Outcome._make(await wait_for(self._write(Add(key, delta, ttl=ttl)))).sum or 0
 
     async def batch(self, writes: Iterable[Write]) -> list[Outcome]:
-        """Make up to 4096 writes of 3 MiB in total, each on its own. For all or nothing, use `txn`."""
+        """Make up to 4096 writes of 3 MiB in total, each on its own. For all or nothing, use `txn`.
+
+        Raises:
+            BatchFailed: Some writes have failed. The others have taken effect.
+        """
         return batch_outcomes(await wait_for(self._batch(writes)))
 
     def scan(
         self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None, limit: int | None = None,
         keys_only: bool = False, reverse: bool = False, stale: bool = False,
     ) -> Records:
-        """Iterate over the records with a prefix, or from `start` up to but not including `end`, in the order of their keys."""
+        """Iterate over the records with a prefix, or from `start` up to but not including `end`, in the order of their keys.
+
+        A scan is no snapshot: it may or may not show the writes that happen meanwhile. The timeout limits each wait for records.
+        """
         return Records(self, self._scan(key_range(prefix, start, end), limit, keys_only, reverse, stale))
 
     async def txn(
         self, *, when: Iterable[Condition] = (), then: Iterable[Operation] = (), otherwise: Iterable[Operation] = ()
     ) -> TxnResult:
-        """Run `then` if all conditions hold, and otherwise `otherwise`: whole, and at one instant."""
+        """Run `then` if all conditions hold, and otherwise `otherwise`: whole, and at one instant.
+
+        The keys can have up to 128 tags. A condition in `when` that does not hold is no error, so check the result.
+
+        Raises:
+            ConditionFailed: A write has failed, for example because of its own `if_absent`. None has taken effect.
+        """
         txn = Txn(when, then, otherwise)
         return txn.result(await wait_for(txn.call(self._native)))
 
     async def transact(self, function: Callable[[Transaction], Awaitable[_T]]) -> _T:
-        """Run a function that reads and writes keys as if no other client existed, and return its result."""
+        """Run a function that reads and writes keys as if no other client existed, and return its result.
+
+        The writes take effect together when it returns. If anything that it has read has changed, it runs again, so it should
+        have no other effects. If it raises an exception, nothing is written.
+
+        Raises:
+            ConditionFailed: Others kept changing the keys until the timeout.
+        """
         if not callable(function):
             raise wrong_type("function", "callable", function)
         transact = self._native.transact()
@@ -120,7 +172,15 @@ class Client(BaseClient):
         self, prefix: Key = "", *, key: Key | None = None, start: Key | None = None, end: Key | None = None,
         changes_only: bool = False, keys_only: bool = False, touches: bool = False, position: bytes = b"",
     ) -> Watch:
-        """Iterate over the present records of a prefix, a key or a range, and then over each change."""
+        """Iterate over the present records of a prefix, a key or a range, and then over each change.
+
+        The watch has started when this returns. Changes are in order for each tag.
+
+        Args:
+            changes_only: Omit the present records.
+            touches: Include changes of the time to live.
+            position: Continue from the `position` of an earlier watch.
+        """
         call = self._watch(key_range(prefix, start, end), key, position, changes_only, keys_only, touches)
         return Watch(self, *await wait_for(call))
 
@@ -130,15 +190,31 @@ class Client(BaseClient):
         return LiveMap(self, keys, await wait_for(self._native.live_map(keys)))
 
     def lock(self, name: Key, *, ttl: Seconds = 10, wait: Seconds | None = None, value: Value | None = None) -> Lock:
-        """Return a lock. Acquire it with `async with`, or with its method `acquire`."""
+        """Return a lock. Acquire it with `async with`, or with its method `acquire`.
+
+        The lock is the key `name`, and its waiters are keys below `name/line`. Store your data under other names.
+
+        Args:
+            ttl: How long it stays taken after its holder has died. With less than 10 seconds, the failure of a node can cost you it.
+            wait: How long to wait while someone else holds it, or the cluster is unavailable. None means no limit, and 0 a single
+                attempt.
+            value: What others read in the key `name` while you hold it, such as your address.
+        """
         return Lock(self, name, ttl, wait, value)
 
     async def register(self, key: Key, value: Value, *, ttl: Seconds = 10) -> Registration:
-        """Set a key that exists as long as this process does, or until you close the result."""
+        """Set a key that exists as long as this process does, or until you close the result.
+
+        It is renewed in the background, and expires `ttl` after the process has died. If it expires in an outage, or is deleted, it
+        is written again. If someone else overwrites it, it is left alone until that value is gone.
+        """
         return Registration(self, await wait_for(self._register(key, value, ttl)))
 
     async def close(self) -> None:
-        """Release all locks and registrations, and end all scans, watches and live maps."""
+        """Release all locks and registrations, and end all scans, watches and live maps.
+
+        The exit of the process does this, too. The connections end when nothing refers to the client any more.
+        """
         for release in self._close():
             with contextlib.suppress(ConditionFailed):
                 await wait_for(release)
@@ -171,7 +247,13 @@ class Records(BaseRecords):
 
 
 class Watch(BaseWatch):
-    """The result of `watch`. It resumes on any node without a gap, and only ends if you close it."""
+    """The result of `watch`. It resumes on any node without a gap, and only ends if you close it.
+
+    Reading it can raise:
+        WatchReset: Changes were missed. You can keep reading: the present records follow.
+        Unavailable: It could not resume for the client's timeout, and at least 5 seconds. You can keep reading, and miss nothing.
+        AccessDenied: The token was revoked.
+    """
 
     async def next(self, timeout: Seconds | None = None) -> Event | None:
         """Return the next event, or None if there is none within the timeout, or the watch is closed."""
@@ -202,7 +284,11 @@ class LiveMap(BaseLiveMap):
     together."""
 
     async def wait_for_change(self, timeout: Seconds | None = None) -> bool:
-        """Wait until the records or `staleness` have changed since the last call. Return False after the timeout."""
+        """Wait until the records or `staleness` have changed since the last call. Return False after the timeout.
+
+        Raises:
+            AccessDenied: The token was revoked, so the map no longer changes.
+        """
         await wait_for(self._wait(timeout))
         return self._take_changes()
 
@@ -214,10 +300,17 @@ class LiveMap(BaseLiveMap):
 
 
 class Lock(BaseLock):
-    """The result of `lock`. Only one holder has it at a time, in any thread or process. Waiters get it in their order of arrival."""
+    """The result of `lock`. Only one holder has it at a time, in any thread or process. Waiters get it in their order of arrival.
+
+    It is renewed in the background until you release it or the process exits. A forked child does not hold it.
+    """
 
     async def acquire(self) -> Lock:
-        """Wait for the lock, and return it."""
+        """Wait for the lock, and return it.
+
+        Raises:
+            LockTaken: Someone else held it during the whole wait.
+        """
         call = self._start_acquiring()
         try:
             self._keep(await wait_for(call))
@@ -227,7 +320,11 @@ class Lock(BaseLock):
         return self
 
     async def release(self) -> None:
-        """Release the lock. If the cluster does not respond, it expires."""
+        """Release the lock. If the cluster does not respond, it expires.
+
+        Raises:
+            LockLost: It was lost before.
+        """
         if (started := self._start_releasing()) is not None:
             was_held, call = started
             failure = None
