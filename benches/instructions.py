@@ -1,4 +1,4 @@
-"""Counts the instructions that builds need for a put and for a get. Unlike times, they hardly depend on the machine's load.
+"""Counts the instructions that builds need for a put and for a get. The machine's load only affects the size of batches.
 
 Two nodes run under valgrind, with one partition and one replica. So replication does not hide the cost of the way to the leader.
 """
