@@ -1,6 +1,7 @@
-//! The one way to call another member: [`Peers::call`] sends a [`PeerRequest`], and `router/serve.rs` receives it.
+//! Calls another member: [`Peers::call`] sends a [`PeerRequest`], and `router/serve.rs` receives it.
 //!
-//! This module makes single attempts. The router chooses the node, and decides whether to try again.
+//! This module makes single attempts. The router chooses the node, and decides whether to try again. Raft has its
+//! own connections, and `cluster/membership/` has the calls to addresses that may not belong to members.
 
 mod authorization;
 pub mod grpc;
@@ -102,7 +103,7 @@ impl Peers {
             return send(Allowance::UNLIMITED).await;
         };
         match request {
-            // Those that have the turns may be waiting for this transaction's locks, so it has to release them in time.
+            // The calls that hold the allowances may be waiting for this transaction's locks, so limit its wait.
             PeerRequest::Step { step: Step::Prepare(prepare), .. } => {
                 let waiting = call.until(Instant::now() + Duration::from_millis(prepare.patience_ms.into()));
                 self.step_allowances.call(queue, &waiting, send).await.map_err(|error| {

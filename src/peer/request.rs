@@ -1,4 +1,4 @@
-//! Everything that one member can ask of another. A new request takes a variant here, and a handler in `router/serve.rs`.
+//! The requests between members. A new one takes a variant here, and a handler in `router/serve.rs`.
 //!
 //! Variants and fields are encoded by their position, and consecutive releases have to understand each other. So add
 //! variants at the end, and send them only from a new cluster version on.
@@ -74,9 +74,9 @@ pub enum PeerRequest {
     },
     /// Returns a `FeedResponse`.
     Feed(Box<FeedRequest>),
-    /// Returns a `Read` from the ring of any replica.
+    /// Returns a `Read` from the recent changes that any replica has in memory.
     Backfill(BackfillRequest),
-    /// Runs one round of a cut, and returns the `PartitionState`.
+    /// Runs one round of a backup's consistent cut, and returns the `PartitionState`.
     Cut(CutRequest),
     /// Returns the `Confirmed` members of the group.
     Membership(GroupId),
@@ -101,7 +101,7 @@ pub enum NodeRequest {
 /// How both nodes treat a request.
 #[derive(Debug, Clone, Copy)]
 pub struct Properties {
-    /// A `Write` must not be repeated after a lost response.
+    /// A `Write` must not be repeated after a lost response. Any request that is safe to repeat is a `Read`.
     pub kind: Kind,
     /// With `partition`, the limit that a client's call counts towards while it waits for the response.
     pub lane: Lane,
@@ -198,7 +198,14 @@ impl PeerRequest {
                 Ok(())
             }
             Self::Txn { txn, .. } => txn.check(),
-            _ => Ok(()),
+            Self::Write { .. }
+            | Self::Propose { .. }
+            | Self::Step { .. }
+            | Self::Feed(_)
+            | Self::Backfill(_)
+            | Self::Cut(_)
+            | Self::Membership(_)
+            | Self::Node(_) => Ok(()),
         }
     }
 }

@@ -259,7 +259,7 @@ impl Router {
         call: &Call,
         last_target: &mut Option<Target>,
     ) -> Result<Vec<Result<Option<kv::Record>>>> {
-        let attempt = |target| async move {
+        let read = |target| async move {
             match target {
                 Target::Local => self.replicas.read_local(partition, keys, consistency, call).await,
                 Target::Remote(node) => {
@@ -272,9 +272,9 @@ impl Router {
         };
         match consistency {
             Consistency::Linearizable => {
-                self.leaders.call_leader(partition.group(), Kind::Read, call, attempt, last_target).await
+                self.leaders.call_leader(partition.group(), Kind::Read, call, read, last_target).await
             }
-            Consistency::Stale => self.leaders.call_replicas(partition, call.deadline, attempt).await,
+            Consistency::Stale => self.leaders.call_replicas(partition, call.deadline, read).await,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Executes or refuses the requests of other members. All of them pass through [`PeerService::serve`], over gRPC and in the
+//! Executes or refuses each [`PeerRequest`]. All of them pass through [`PeerService::serve`], over gRPC and in the
 //! simulation. A request is never forwarded twice.
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Handles requests from other nodes. This node executes or rejects them, and never forwards them.
+//! Handles the calls of a bootstrap, whose senders may not be members yet. This node never forwards them.
 
 use super::Membership;
 use crate::error::{Error, Reason, Result};

@@ -225,7 +225,7 @@ impl Reconciler {
         }
     }
 
-    /// Names the other replicas of their groups to doubtful ones. Ends the node's doubt once it has opened all replicas that
+    /// Tells each doubtful replica which others its group has. Ends the node's doubt once it has opened all replicas that
     /// it may have forgotten, and none is doubtful.
     async fn resolve_doubt(self: &Arc<Reconciler>, me: &LocalMember) {
         let doubts = self.replicas.store.doubts();

@@ -35,7 +35,7 @@ use crate::types::PartitionId;
 /// finished record expires.
 const STAMPED: Bytes = Bytes::from_static(&[1]);
 
-/// How much longer than for a lock a step waits for the work budget. Unlike a conflict, that error reaches the client.
+/// A step waits this much longer for the work budget than for a lock. Unlike a conflict, that error reaches the client.
 const BUDGET_PATIENCE: Duration = Duration::from_millis(500);
 
 /// A procedure, and on which terms it enters the log.

@@ -5,7 +5,7 @@
 //!
 //! **Across partitions**, this is two-phase commit with presumed abort (Mohan, Lindsay and Obermarck, 1986).
 //! No value flows from one key to another, so each partition evaluates its
-//! *slice* alone. The *home* is the partition with the highest hash, and its leader coordinates an *attempt*:
+//! *slice* alone. The *home* is the partition of the key with the highest hash, and its leader coordinates an *attempt*:
 //!
 //! ```text
 //!  home                                      each other partition, by rising hash
