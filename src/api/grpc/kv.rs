@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::RpcResult;
 use super::kv_pipeline::KvCalls;
 use super::pipeline::Pipeline;
-use super::watch::WatchBody;
+use super::streaming::WatchBody;
 use crate::api::Backend;
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;

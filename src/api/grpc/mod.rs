@@ -10,8 +10,8 @@ mod maintenance;
 pub(super) mod peer;
 pub(super) mod pipeline;
 pub(super) mod services;
+pub(super) mod streaming;
 mod users;
-pub(super) mod watch;
 
 use crate::error::{Result, to_status};
 

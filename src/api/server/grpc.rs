@@ -31,7 +31,7 @@ use crate::api::grpc::health;
 use crate::api::grpc::peer::FailedWith;
 use crate::api::grpc::pipeline::ShutdownSignal;
 use crate::api::grpc::services::{Services, unknown_method};
-use crate::api::grpc::watch::use_own_body;
+use crate::api::grpc::streaming::use_own_body;
 pub use crate::api::options::Options;
 use crate::api::{ControlPlane, http, listen};
 use crate::budget::fair_share::Pools;
