@@ -1,13 +1,13 @@
 //! The `rushkv.v1.Cluster` service: describes the cluster, and adds and removes nodes.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::stream;
 use tokio::time::Instant;
-use tokio_stream::Stream;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
+use super::streaming::{Placeholder, encode, with_own_body};
 use super::{RpcResult, respond};
 use crate::access::Action;
 use crate::api::ControlPlane;
@@ -16,7 +16,7 @@ use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::api::wire;
 use crate::cluster::status::{ClusterInfo, assessment};
-use crate::error::{Error, Reason, Result, to_status};
+use crate::error::{Error, Reason, Result};
 use crate::proto::v1;
 use crate::proto::v1::cluster_server::Cluster;
 use crate::types::Epoch;
@@ -93,7 +93,7 @@ impl<N: ControlPlane> Cluster for Service<N> {
         respond(done.map(|()| v1::LeaveResponse {}))
     }
 
-    type WatchTopologyStream = Pin<Box<dyn Stream<Item = std::result::Result<v1::Topology, Status>> + Send>>;
+    type WatchTopologyStream = Placeholder<v1::Topology>;
 
     async fn watch_topology(
         &self,
@@ -105,9 +105,8 @@ impl<N: ControlPlane> Cluster for Service<N> {
             is_monitor: Caller::of(&request).may(Action::Monitor),
             seen: None,
             deadline: Clock::of(&request).stream_deadline(),
-            failed: false,
         };
-        Ok(Response::new(Box::pin(stream::unfold(watch, Watch::next))))
+        Ok(with_own_body(stream::unfold(watch, Watch::next)))
     }
 }
 
@@ -120,30 +119,20 @@ struct Watch<N> {
     is_monitor: bool,
     seen: Option<Epoch>,
     deadline: Option<Instant>,
-    failed: bool,
 }
 
 impl<N: ControlPlane> Watch<N> {
-    async fn next(mut self) -> Option<(std::result::Result<v1::Topology, Status>, Watch<N>)> {
-        if self.failed {
-            return None;
-        }
+    async fn next(mut self) -> Option<(Result<Bytes>, Watch<N>)> {
         let result = match self.deadline {
             None => self.changed().await,
             Some(deadline) => tokio::time::timeout_at(deadline, self.changed())
                 .await
                 .unwrap_or_else(|_| Err(Error::new(Reason::DeadlineExceeded, "the watch's deadline passed"))),
         };
-        let item = match result {
-            Ok(info) => {
-                self.seen = Some(Epoch(info.summary.epoch));
-                Ok(topology(info, self.is_monitor))
-            }
-            Err(error) => {
-                self.failed = true;
-                Err(to_status(&error))
-            }
-        };
+        let item = result.map(|info| {
+            self.seen = Some(Epoch(info.summary.epoch));
+            encode(&[topology(info, self.is_monitor)])
+        });
         Some((item, self))
     }
 

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use futures_util::TryStreamExt as _;
-use futures_util::stream::{self, MapErr};
 use prost::Message as _;
-use tonic::{Request, Response, Status, Streaming};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Streaming};
 
 use super::RpcResult;
 use super::kv_pipeline::KvCalls;
 use super::pipeline::Pipeline;
-use super::streaming::WatchBody;
+use super::streaming::{Placeholder, encode, encode_watch, with_own_body};
 use crate::api::Backend;
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
-use crate::api::entry::scan::ScanStream;
 use crate::api::entry::{self, Api, Get, GetBatch};
 use crate::api::wire;
 use crate::error::{Error, Happened, Result, to_status};
@@ -94,31 +94,30 @@ impl<N: Backend> Kv for Service<N> {
         respond(found.map(|found| v1::GetResponse { record: found.map(|found| found.to_wire(key)) }))
     }
 
-    type ScanStream = MapErr<ScanStream, fn(Error) -> Status>;
+    type ScanStream = Placeholder<v1::ScanResponse>;
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> RpcResult<Self::ScanStream> {
         // If the client sets no timeout, use the longest one, because the duration of a scan depends on the size of its
         // range, and because the client can resume an interrupted scan. Each page also has its own deadline.
         let limit = Clock::of(&request).limit(CALL_DEADLINE_MAX, CALL_DEADLINE_MAX);
         let (origin, request) = (Origin::of(&request).clone(), request.into_inner());
-        let pages = self.api.execute(&origin, request, limit).await;
-        respond(pages.map(|pages| pages.map_err((|error| to_status(&error)) as fn(Error) -> Status)))
+        let pages = respond(self.api.execute(&origin, request, limit).await)?.into_inner();
+        Ok(with_own_body(pages.map_ok(|page| encode(&[page]))))
     }
 
     async fn txn(&self, request: Request<v1::TxnRequest>) -> RpcResult<v1::TxnResponse> {
         respond(self.execute(request, kv::Txn::from_wire).await)
     }
 
-    type WatchStream = stream::Empty<Result<v1::WatchResponse, Status>>;
+    type WatchStream = Placeholder<v1::WatchResponse>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> RpcResult<Self::WatchStream> {
         let limit = Clock::of(&request).limit(WATCH_DEADLINE_MAX, WATCH_DEADLINE_MAX);
         let origin = Origin::of(&request).clone();
         let request = wire::watch(request.into_inner()).map_err(|error| to_status(&error))?;
-        let body = respond(self.api.execute(&origin, request, limit).await.map(WatchBody))?.into_inner();
-        let mut response = Response::new(stream::empty());
-        response.extensions_mut().insert(Arc::new(body));
-        Ok(response)
+        let responses = respond(self.api.execute(&origin, request, limit).await)?.into_inner();
+        let responses = ReceiverStream::new(responses).map(|boxed| *boxed);
+        Ok(with_own_body(responses.map_ok(|(response, _grant)| encode_watch(response))))
     }
 
     type PipelineStream = Pipeline<v1::PipelineResponse>;

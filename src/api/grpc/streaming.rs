@@ -1,53 +1,52 @@
-//! Encodes the responses of `Kv.Watch`. tonic would keep a buffer of the size of the largest message for as long as the
-//! stream is open, so one large value for 5,000 watchers would occupy gigabytes.
+//! Encodes the responses of watches and scans. tonic would keep a buffer of the size of the largest message for as long as the
+//! stream is open, so one large value for 5,000 streams would occupy gigabytes.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut as _, Bytes};
-use hyper::body::{Body, Frame};
-use prost::Message as _;
-use tonic::Status;
-use tonic::codegen::http::{HeaderMap, Response};
+use futures_util::{Stream, StreamExt as _, stream};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use parking_lot::Mutex;
+use prost::Message;
+use tonic::body::Body;
+use tonic::codegen::http::{Extensions, HeaderMap};
+use tonic::{Response, Status};
 
-use crate::api::entry::watch::Responses;
-use crate::error::to_status;
+use crate::error::{Result, to_status};
 use crate::limits::SCAN_MESSAGE_BYTES;
 use crate::proto::v1::WatchResponse;
 use crate::router::watcher::event_bytes;
 
-/// The body of a watch. The service puts it into the extensions of its response.
-#[derive(Debug)]
-pub(super) struct WatchBody(pub Responses);
+/// What tonic gets instead of the messages.
+pub(super) type Placeholder<T> = stream::Empty<Result<T, Status>>;
 
-/// Replaces tonic's body if the response is that of a watch.
-pub(in crate::api) fn use_own_body(response: &mut Response<tonic::body::Body>) {
-    if let Some(body) = response.extensions_mut().remove::<Arc<WatchBody>>().and_then(Arc::into_inner) {
-        *response.body_mut() = tonic::body::Body::new(body);
-    }
+/// Returns a response with encoded messages, up to the first error. Its body is in its extensions.
+pub(super) fn with_own_body<T>(
+    messages: impl Stream<Item = Result<Bytes>> + Send + 'static,
+) -> Response<Placeholder<T>> {
+    let frames = stream::unfold(Some(messages.boxed()), |mut messages| async move {
+        let status = match messages.as_mut()?.next().await {
+            Some(Ok(encoded)) => return Some((Ok(Frame::data(encoded)), messages)),
+            Some(Err(error)) => to_status(&error),
+            None => Status::ok(""),
+        };
+        let mut trailers = HeaderMap::new();
+        Some((status.add_header(&mut trailers).map(|()| Frame::trailers(trailers)), None))
+    });
+    let mut response = Response::new(stream::empty());
+    // Extensions have to be `Clone` and `Sync`.
+    response.extensions_mut().insert(Arc::new(Mutex::new(Body::new(StreamBody::new(frames.fuse())))));
+    response
 }
 
-impl Body for WatchBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Poll::Ready(ready!(self.0.poll_recv(cx)).map(|response| match *response {
-            Ok((response, _grant)) => Ok(Frame::data(encode(response))),
-            Err(error) => {
-                let mut trailers = HeaderMap::new();
-                to_status(&error).add_header(&mut trailers).map(|()| Frame::trailers(trailers))
-            }
-        }))
-    }
+/// Returns the body that has to replace tonic's, if the response is from [`with_own_body`].
+pub(in crate::api) fn take_own_body(extensions: &mut Extensions) -> Option<Body> {
+    extensions.remove::<Arc<Mutex<Body>>>().and_then(Arc::into_inner).map(Mutex::into_inner)
 }
 
 /// Encodes a response as one or more gRPC messages. Only the last one has the position.
-fn encode(mut response: WatchResponse) -> Bytes {
+pub(super) fn encode_watch(mut response: WatchResponse) -> Bytes {
     let (mut messages, mut bytes) = (Vec::new(), 0);
     for event in std::mem::take(&mut response.events) {
         if bytes >= SCAN_MESSAGE_BYTES {
@@ -59,6 +58,10 @@ fn encode(mut response: WatchResponse) -> Bytes {
         response.events.push(event);
     }
     messages.push(response);
+    encode(&messages)
+}
+
+pub(super) fn encode(messages: &[impl Message]) -> Bytes {
     let mut out = Vec::with_capacity(messages.iter().map(|message| 5 + message.encoded_len()).sum());
     for message in messages {
         // Each message starts with a flag for compression, and its length.

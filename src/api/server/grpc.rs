@@ -31,7 +31,7 @@ use crate::api::grpc::health;
 use crate::api::grpc::peer::FailedWith;
 use crate::api::grpc::pipeline::ShutdownSignal;
 use crate::api::grpc::services::{Services, unknown_method};
-use crate::api::grpc::streaming::use_own_body;
+use crate::api::grpc::streaming::take_own_body;
 pub use crate::api::options::Options;
 use crate::api::{ControlPlane, http, listen};
 use crate::budget::fair_share::Pools;
@@ -254,7 +254,11 @@ impl Dispatch {
         if method.pool == Pool::Streams {
             // The first request is gone. From now on, the pool of streams covers the memory.
             grants.bytes.shrink_to(0);
-            use_own_body(&mut response);
+        }
+        if method.lifetime != Lifetime::Unary
+            && let Some(body) = take_own_body(response.extensions_mut())
+        {
+            *response.body_mut() = body;
         }
         let (revoked, stopping) = match method.lifetime {
             Lifetime::Unary | Lifetime::Pipelined => (None, None),

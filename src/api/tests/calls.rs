@@ -311,7 +311,7 @@ async fn when_the_node_overruns_reads_time_out_and_writes_are_unknown() {
             .await
             .unwrap_err(),
     );
-    let mut scan = service.scan(with_short_timeout(v1::ScanRequest::default())).await.unwrap().into_inner();
+    let mut scan = start_scan(&service).await;
     late(scan.next().await.unwrap().unwrap_err());
     assert!(scan.next().await.is_none());
 
@@ -330,7 +330,7 @@ async fn a_scan_that_is_unread_at_its_deadline_ends_with_an_error() {
     let node = Arc::new(Fake::default());
     fill(&node, 5000, 10);
     let service = service(&node);
-    let scan = service.scan(with_short_timeout(v1::ScanRequest::default())).await.unwrap().into_inner();
+    let scan = start_scan(&service).await;
     tokio::time::sleep(Duration::from_millis(120)).await;
     let items: Vec<_> = scan.collect().await;
     let (last, pages) = items.split_last().unwrap();
@@ -447,4 +447,12 @@ async fn responses_carry_the_leader_and_calls_for_another_cluster_are_refused() 
         check!(batch_write, v1::BatchWriteRequest::default());
         check!(scan, v1::ScanRequest::default());
     }
+}
+
+/// Starts a scan with a short timeout, without a connection that would read ahead.
+async fn start_scan(service: &kv::Service<Fake>) -> tonic::Streaming<v1::ScanResponse> {
+    let mut response = service.scan(with_short_timeout(v1::ScanRequest::default())).await.unwrap();
+    let body = crate::api::grpc::streaming::take_own_body(response.extensions_mut()).unwrap();
+    let decoder = tonic_prost::ProstDecoder::new(Default::default());
+    tonic::Streaming::new_response(decoder, body, hyper::StatusCode::OK, None, None)
 }

@@ -64,7 +64,8 @@ class Attacker:
         while not self.is_over.is_set():
             with contextlib.suppress(OSError), socket.socket() as plain:
                 # A small buffer makes unread responses stay in the node.
-                plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+                if attack not in READERS:
+                    plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
                 plain.settimeout(5)
                 plain.connect(("127.0.0.1", self.port))
                 with plain if self.token == "anonymous" else context.wrap_socket(plain) as self.socket:
@@ -151,6 +152,19 @@ def large_scans(attacker):
     attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Scan") + attacker.data(field(1, b"public/")), 2)
 
 
+def running_scans(attacker):
+    """Read all pages, so that many streams have sent one and wait for their next."""
+    initial_window_size = 4
+    attacker.socket.sendall(frame(SETTINGS, 0, 0, struct.pack(">HI", initial_window_size, 1 << 30)))
+    attacker.socket.sendall(b"".join(attacker.open(b"/rushkv.v1.Kv/Scan") + attacker.data(field(1, b"public/")) for _ in range(150)))
+    while not attacker.is_over.is_set():
+        attacker.receive(FRAME_BYTES_MAX)
+
+
+# The attacks that have to keep up with their responses, and the number of their connections.
+READERS = {running_scans: 6}
+
+
 def waiting_scans(attacker):
     # The list of partitions to skip takes much more memory than it has bytes.
     scan = field(1, b"public/") + field(9, b"".join(map(varint, range(1, 4096))))
@@ -231,7 +245,7 @@ ATTACKS = [
     (empty_operations, "guest"), (tiny_keys, "guest"), (idle_watches, "guest"), (idle_watches, "anonymous"),
     (unread_values, "guest"), (unread_pipelines, "guest"), (large_batches, "guest"), (large_scans, "guest"),
     (tiny_frames, "anonymous"), (trailers, "guest"), (unread_large_values, "guest"), (touches, "guest"),
-    (waiting_scans, "guest"),
+    (waiting_scans, "guest"), (running_scans, "guest"),
 ]
 # These are repeated against one node of three, which forwards most calls.
 FORWARDED_ATTACKS = [
@@ -272,7 +286,8 @@ def survive(secret, attack, who, node_count):
         for number in range(8):
             as_app("put", f"public/medium/{number}", "v" * 100_000)
         idle, is_over = peak_mib(nodes), threading.Event()
-        attackers = [Attacker(plaintext if who == "anonymous" else node.port, token, is_over) for _ in range(CONNECTIONS)]
+        connections = READERS.get(attack, CONNECTIONS)
+        attackers = [Attacker(plaintext if who == "anonymous" else node.port, token, is_over) for _ in range(connections)]
         threads = [threading.Thread(target=attacker.run, args=(attack,)) for attacker in attackers]
         calls, slowest = 0, 0
         try:
