@@ -67,7 +67,7 @@ pub struct Memory {
     pub request_bytes_max: usize,
     /// Maximum total size of the responses that clients have not read yet.
     pub response_bytes_max: usize,
-    /// Maximum number of scans that collect a page. Each holds one from every node, which no other share covers.
+    /// Maximum number of pages that scans collect. Each holds one from every node, which no other share covers.
     pub scans_max: usize,
     /// The [budget](crate::budget::work) for reads and writes that cost more than their requests.
     pub work_bytes: usize,

@@ -53,7 +53,7 @@ pub struct Scans {
     pub(super) replicas: Arc<Replicas>,
     pub(super) peers: Arc<Peers>,
     pub(super) leaders: Arc<Leaders>,
-    /// Has one unit for each scan that collects a page. The budget of the replicas can't cover these: two nodes would each
+    /// A scan takes one unit for each node that may send it a page. The budget of the replicas can't cover these: two nodes would each
     /// hold all of it while they wait for the other's.
     pub(super) scan_permits: Arc<WorkBudget>,
 }
@@ -69,8 +69,9 @@ impl Scans {
         };
         let mut previous: Option<Error> = None;
         loop {
+            let nodes = self.view.require_cluster()?.state.members.len();
             // Other scans get the turn while this one waits for a leader.
-            let turn = self.scan_permits.wait_for_turn(Kind::Scan, 1, call).await;
+            let turn = self.scan_permits.wait_for_turn(Kind::Scan, nodes, call).await;
             let turn = turn.map_err(|error| previous.clone().unwrap_or(error))?;
             let cluster = self.view.require_cluster()?;
             let mut generations = cluster.state.generations();

@@ -135,8 +135,8 @@ pub const RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// survive a short network outage, and much longer than a busy client would pause.
 pub const RESPONSE_IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum number of scan pages that a node collects concurrently. Further scans wait. Each holds the pages that it has
-/// received from other nodes until it has merged them.
+/// Maximum number of scan pages that a node collects concurrently. Further scans wait. Each holds a page from
+/// every node until it has merged them.
 pub const SCANS_MAX: usize = 256;
 
 /// Maximum size in bytes of a message between replicas. There is room for one entry of the maximum size, and for the
