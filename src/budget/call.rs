@@ -85,13 +85,22 @@ impl Call {
 
     /// Returns this call for a response of several pieces, which stay reserved until the result is dropped.
     pub fn collecting(&self) -> Call {
-        let share = match &self.memory {
-            ResponseMemory::Unlimited => return self.clone(),
-            ResponseMemory::Checked(share) => share,
-            ResponseMemory::Reserved(grant) => grant.share(),
-        };
+        let Some(share) = self.share() else { return self.clone() };
         let grant = Arc::new(share.empty_grant(Resource::Responses));
         Call { memory: ResponseMemory::Reserved(grant), ..self.clone() }
+    }
+
+    fn share(&self) -> Option<&Arc<Share>> {
+        match &self.memory {
+            ResponseMemory::Unlimited => None,
+            ResponseMemory::Checked(share) => Some(share),
+            ResponseMemory::Reserved(grant) => Some(grant.share()),
+        }
+    }
+
+    /// Reserves memory that the request needs while it runs, until the result is dropped.
+    pub fn reserve_for_request(&self, bytes: usize) -> Result<Option<Grant>> {
+        self.share().map(|share| share.reserve(Resource::Requests, bytes)).transpose()
     }
 
     /// Checks that the response may grow by `bytes`.

@@ -9,9 +9,12 @@ use super::{Router, Target, missing_results};
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Outcome};
-use crate::limits::MESSAGE_BYTES_MAX;
+use crate::limits::{CALL_BYTES, MESSAGE_BYTES_MAX};
 use crate::request::{Consistency, RoutedBatch, WriteBatch};
 use crate::types::PartitionId;
+
+/// With more, the largest batch might never fit into the share of its connection.
+const CHARGED_PARTS_MAX: usize = 512;
 
 /// One partition's results in a call for several keys.
 struct PartitionResults<T> {
@@ -125,6 +128,8 @@ impl Router {
         let _running = self.leaders.enter()?;
         let mut batch = BatchResults { results: vec![None; keys.len()], last_target: None };
         let mut parts = self.divide(keys, (0..keys.len()).collect())?;
+        // Each part needs as much memory as a call of its own, however few keys it has.
+        let _memory = call.reserve_for_request(parts.len().min(CHARGED_PARTS_MAX) * CALL_BYTES)?;
         while !parts.is_empty() {
             let running = parts.into_iter().map(|(partition, positions)| run(partition, positions));
             let mut moved: Vec<usize> = Vec::new();

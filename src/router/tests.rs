@@ -210,3 +210,17 @@ async fn a_user_who_fills_the_queue_of_a_group_leaves_room_for_others() {
     assert_eq!([other, own].map(version), [1, 2]);
     node.shutdown(soon()).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_reserves_memory_for_each_of_its_partitions() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), &Registry::new()).await;
+    // A connection gets at most a quarter of the pool, so it has room for one part.
+    let call = Call::new(User::Client(None), pools(7 * crate::limits::CALL_BYTES).share(None, None), soon());
+    for (prefix, expected) in [("{tag}", None), ("", Some(Reason::Overloaded))] {
+        let keys = (0..100).map(|number| format!("{prefix}{number}").into()).collect();
+        let first = node.router.get_batch(keys, Consistency::Stale, &call).await.results.remove(0);
+        assert_eq!(first.err().map(|error| error.reason), expected);
+    }
+    node.shutdown(soon()).await.unwrap();
+}
