@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use rushkv::proto::v1;
 use rushkv_client::Client;
 use rushkv_testkit::bootstrap::{
     Engine, PEERS, ctl, ctl_until, ctl_until_status, new_nodes, wait_until_one_cluster,
@@ -35,6 +36,26 @@ fn client(node: &Daemon) -> Client {
 
 async fn write(node: &Daemon, value: &'static str) {
     client(node).put("key", value).await.unwrap();
+}
+
+/// Only an applied entry can be contradicted, and a follower learns of a commit after the client.
+async fn write_and_apply(node: &Daemon, value: &'static str) {
+    write(node, value).await;
+    let request = v1::GetRequest { key: "key".into(), consistency: v1::Consistency::Stale.into() };
+    let mut kv = v1::kv_client::KvClient::new(node.channel());
+    let applied = async {
+        while kv
+            .get(request.clone())
+            .await
+            .unwrap()
+            .into_inner()
+            .record
+            .is_none_or(|record| record.value != value)
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), applied).await.unwrap();
 }
 
 async fn read(node: &Daemon) -> bytes::Bytes {
@@ -136,7 +157,14 @@ async fn an_old_copy_waits_for_the_node_with_the_write(engine: Engine) {
 
 async fn the_only_copy_of_an_accepted_loss_is_kept(engine: Engine) {
     let (_dir, mut nodes) = start(engine).await;
-    roll_back_second(&mut nodes).await;
+    let copy = snapshot(&mut nodes[1]).await;
+    wait_until_healthy(&nodes).await;
+    nodes[2].stop();
+    write_and_apply(&nodes[0], "new").await;
+    nodes[..2].iter_mut().for_each(Daemon::kill);
+    roll_back(&nodes[1], &copy);
+    nodes[1..].iter_mut().for_each(Daemon::start);
+    wait_for_first(&nodes).await;
     accept_loss(&nodes[2]);
     assert_eq!(read(&nodes[2]).await, "old");
     for _ in 0..2 {
@@ -183,7 +211,7 @@ async fn a_late_witness_keeps_its_replica_and_does_not_stop_the_others() {
     let (_dir, mut nodes) = start("fjall").await;
     nodes[2].stop();
     let copy = snapshot(&mut nodes[1]).await;
-    write(&nodes[0], "new").await;
+    write_and_apply(&nodes[0], "new").await;
     nodes[..2].iter_mut().for_each(|node| assert_eq!(node.stop(), Some(0)));
     roll_back(&nodes[1], &copy);
     // Each round uses a term, so that the majority ends with a later one than the witness has.
