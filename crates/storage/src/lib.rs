@@ -25,6 +25,7 @@ mod engine_dir;
 mod fjall;
 pub mod keyspace;
 mod memory;
+mod os;
 mod preimages;
 mod read_time;
 mod record_cache;

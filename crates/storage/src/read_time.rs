@@ -3,9 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use nix::sys::resource::{UsageWho, getrusage};
 // A simulation pauses this clock, so that a busy machine can't make its reads slow.
 use tokio::time::Instant;
+
+use crate::os::sleeps;
 
 /// Handing a read to another thread costs about this much, so a shorter wait does not matter.
 const WAIT_MIN: Duration = Duration::from_micros(30);
@@ -54,12 +55,6 @@ impl ReadTime {
 
 fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
-}
-
-/// Returns how often this thread has given up its core. Some sandboxes don't count that, and always report 0.
-fn sleeps() -> Option<u64> {
-    let count = getrusage(UsageWho::RUSAGE_THREAD).ok()?.voluntary_context_switches();
-    u64::try_from(count).ok().filter(|count| *count > 0)
 }
 
 #[cfg(test)]

@@ -30,7 +30,6 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 
 use bytes::Buf as _;
 use rushkv_base::disk;
-use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::version::invalid;
@@ -335,7 +334,7 @@ impl WriteBack {
             for () in requests {
                 // fjall's next fsync reports a failed write.
                 if let Ok(Some(Ok(file))) = active_journal(&dir).map(|path| path.map(File::open)) {
-                    let _ = fadvise(file, 0, None, Advice::DontNeed);
+                    let _ = crate::os::start_write_back(&file);
                 }
             }
         })?;

@@ -327,7 +327,7 @@ fn a_keyspace_is_written_once_and_leaves_no_file_behind() {
     assert!(engine.drop_keyspace(b"d1").unwrap());
     let files = dir.path().join("keyspaces/2");
     let is_open = || {
-        fs::read_dir("/proc/self/fd")
+        fs::read_dir("/dev/fd")
             .unwrap()
             .flatten()
             .any(|it| fs::read_link(it.path()).is_ok_and(|path| path.starts_with(&files)))

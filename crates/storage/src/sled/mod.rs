@@ -58,9 +58,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use crate::os;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use sled::{Db, Error as SledError, IVec};
 
 use super::durable_mark::DurableMark;
@@ -81,9 +81,6 @@ use writer::Writer;
 /// (`PageCache::replace`). If that other page is corrupted, the read fails although the requested data is intact. A
 /// retry succeeds, because the write is already done and sled does not try to move the corrupted page again.
 const READ_ATTEMPTS_MAX: usize = 4;
-
-/// The `statfs` types of tmpfs and ramfs.
-const VOLATILE_FILE_SYSTEMS: [rustix::fs::FsWord; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// How long to wait for sled's file lock when the engine is opened. sled's background threads may hold the lock for a
 /// moment after the last handle was dropped.
@@ -372,15 +369,12 @@ fn make_synchronous(dir: &Path) -> Result<()> {
     let io = |error| io_error(format!("preparing {}", dir.display()), error);
     let blobs = dir.join("blobs");
     std::fs::create_dir_all(&blobs).map_err(io)?;
-    let mark = |path: &Path| -> std::io::Result<()> {
-        let file = File::open(path)?;
-        Ok(ioctl_setflags(&file, ioctl_getflags(&file)? | IFlags::SYNC)?)
-    };
+    let mark = |path: &Path| os::set_synchronous(&File::open(path)?);
     let is_inherited = || -> std::io::Result<bool> {
         let path = dir.join("probe");
-        let flags = ioctl_getflags(File::create(&path)?);
+        let is_synchronous = os::is_synchronous(&File::create(&path)?);
         std::fs::remove_file(&path)?;
-        Ok(flags?.contains(IFlags::SYNC))
+        is_synchronous
     };
     let marked = mark(dir).and_then(|()| mark(&blobs)).and_then(|()| match mark(&dir.join("db")) {
         Err(error) if error.kind() == ErrorKind::NotFound => is_inherited(),
@@ -392,8 +386,7 @@ fn make_synchronous(dir: &Path) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::StorageFull => return Err(io(error)),
         Err(error) => error.to_string(),
     };
-    let kind = rustix::fs::statfs(dir).map_err(|errno| io(errno.into()))?.f_type;
-    if VOLATILE_FILE_SYSTEMS.contains(&kind) {
+    if os::is_in_memory(dir).map_err(io)? {
         return Ok(());
     }
     Err(Error::Refused(format!(

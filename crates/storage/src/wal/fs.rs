@@ -105,7 +105,8 @@ impl File for DiskFile {
     fn sync(&self) -> io::Result<()> {
         #[cfg(feature = "testing")]
         simulate_slow_disk();
-        Ok(rustix::fs::fdatasync(&self.0)?)
+        // On macOS, this also flushes the drive's cache, which a plain fsync does not.
+        self.0.sync_data()
     }
 }
 
