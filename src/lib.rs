@@ -18,6 +18,7 @@ pub mod supervisor;
 
 // Independent building blocks.
 pub mod metrics;
+mod os;
 pub mod tls;
 
 // The history of data directories, and the connections between nodes.

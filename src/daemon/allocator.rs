@@ -19,7 +19,7 @@ const SMALL: &str = "dirty_decay_ms:100,narenas:2,tcache_max:4096";
 /// Returns an error if the program can't be restarted. The process can then continue with the current settings.
 pub fn configure(memory_bytes: u64) -> io::Result<()> {
     let is_configured = std::env::var_os(VARIABLE).is_some();
-    match memory_bytes < NORMAL_BYTES && !is_configured {
+    match crate::os::HAS_JEMALLOC && memory_bytes < NORMAL_BYTES && !is_configured {
         true => Err(process::reexec(&[(VARIABLE, SMALL)])),
         false => Ok(()),
     }

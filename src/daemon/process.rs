@@ -53,10 +53,11 @@ fn is_in_sled(file: &str) -> bool {
 /// connection needs a file descriptor. Returns the new limit, or `None` if the number of open files is not limited.
 pub fn raise_open_files() -> Result<Option<u64>, std::io::Error> {
     let limit = getrlimit(Resource::Nofile);
-    if limit.current != limit.maximum {
-        setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum })?;
+    let wanted = limit.maximum.or(limit.current.map(|current| current.max(crate::os::OPEN_FILES_MAX)));
+    if limit.current != wanted {
+        setrlimit(Resource::Nofile, Rlimit { current: wanted, maximum: limit.maximum })?;
     }
-    Ok(limit.maximum)
+    Ok(wanted)
 }
 
 /// Returns the current limit on open files, or `None` if their number is not limited.

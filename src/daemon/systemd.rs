@@ -4,7 +4,6 @@
 //! name from the environment for each message and does not support abstract sockets.
 
 use std::io;
-use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
@@ -42,7 +41,7 @@ impl Notifier {
     /// Connects to a socket. `name` is a path, or `@` followed by an abstract name.
     pub fn to(name: &[u8]) -> io::Result<Notifier> {
         let address = match name.strip_prefix(b"@") {
-            Some(name) => SocketAddr::from_abstract_name(name)?,
+            Some(name) => crate::os::abstract_socket(name)?,
             None => SocketAddr::from_pathname(std::ffi::OsStr::from_bytes(name))?,
         };
         let socket = UnixDatagram::unbound()?;
@@ -168,13 +167,14 @@ pub mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn sends_to_paths_and_abstract_names() {
         let manager = Manager::new();
         manager.notifier.send(&[State::Ready, State::Status("serving")]);
         assert_eq!(manager.seen(), "READY=1\nSTATUS=serving\n");
 
         let name = format!("rushkv-test-{}", std::process::id());
-        let address = SocketAddr::from_abstract_name(name.as_bytes()).unwrap();
+        let address = crate::os::abstract_socket(name.as_bytes()).unwrap();
         let socket = UnixDatagram::bind_addr(&address).unwrap();
         Notifier::to(format!("@{name}").as_bytes()).unwrap().send(&[State::Stopping]);
         let mut buffer = [0; 64];

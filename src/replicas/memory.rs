@@ -142,9 +142,7 @@ impl Default for Memory {
 /// Returns the memory that this process may use, in bytes: the lowest limit of its cgroups, or the machine's memory if
 /// that is lower.
 pub fn limit() -> u64 {
-    // Use a system call, because the sandbox of the systemd unit hides /proc/meminfo.
-    let machine = rustix::system::sysinfo();
-    let machine_bytes = machine.totalram.saturating_mul(machine.mem_unit.into());
+    let machine_bytes = crate::os::memory_bytes();
     // If the file can't be read, the kernel has no cgroups.
     let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     cgroup_limit(&cgroups, Path::new("/sys/fs/cgroup"))
