@@ -9,4 +9,5 @@ mod files;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use cli::fuzzing;
 pub mod history;
+mod os;
 pub mod terminal;

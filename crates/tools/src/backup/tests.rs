@@ -261,7 +261,7 @@ async fn files_that_can_not_be_read_in_bounded_time_and_memory_are_damage() {
     let replacements: [&dyn Fn(); 4] = [
         &|| fs::File::create(&path).unwrap().set_len(1 << 40).unwrap(),
         &|| std::os::unix::fs::symlink("/dev/zero", &path).unwrap(),
-        &|| rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap(),
+        &|| assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success()),
         &|| fs::create_dir(&path).unwrap(),
     ];
     for replace in replacements {

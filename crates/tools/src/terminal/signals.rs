@@ -43,18 +43,14 @@ static RECEIVED: AtomicI32 = AtomicI32::new(0);
 impl Group {
     fn new(signals: impl Iterator<Item = i32>) -> Group {
         // A signal that is ignored, for example because of nohup, must stay ignored, also in child processes.
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let mask = status
-            .lines()
-            .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+        let signals = signals.filter(|number| !crate::os::is_ignored(*number));
         let is_idle = Arc::new(AtomicBool::new(true));
         let register = |number: &i32| {
             let has_default = std::process::id() != 1 || STOPS.contains(number);
             (has_default && register_conditional_default(*number, is_idle.clone()).is_ok())
                 || register_conditional_shutdown(*number, 128 + number, is_idle.clone()).is_ok()
         };
-        let signals =
-            signals.filter(|number| mask.unwrap_or(0) >> (number - 1) & 1 == 0).filter(register).collect();
+        let signals = signals.filter(register).collect();
         Group { signals, listeners: AtomicUsize::new(0), is_idle }
     }
 }

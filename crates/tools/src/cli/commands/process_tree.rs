@@ -1,19 +1,16 @@
 //! Runs a command, and keeps track of all processes that it starts.
 //!
 //! The command stays in this process group, so that it can use the terminal. Its descendants may leave the group or lose
-//! their parents, so this process adopts orphans, and finds them in `/proc`.
+//! their parents, so this process adopts orphans if the system allows that.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::os::unix::process::CommandExt as _;
+use std::io;
 use std::process::{Command, Stdio};
-use std::{fs, io};
 
-use rustix::io::Errno;
-use rustix::process::{
-    Pid, Signal, WaitOptions, WaitStatus, getpgid, getpgrp, getpid, getppid, kill_process,
-    set_child_subreaper, set_parent_process_death_signal, wait,
-};
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpgid, getpgrp, kill_process, wait};
+
+use crate::os::{Process, bind_to_this_process, descendants};
 
 /// The command and its descendants.
 pub(super) struct ProcessTree {
@@ -28,21 +25,10 @@ impl ProcessTree {
     /// Starts a command, whose first word is the program.
     pub fn start(words: &[OsString], variable: (&str, String), stdin: Stdio) -> io::Result<ProcessTree> {
         let (program, arguments) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-        let tool = Some(getpid());
-        set_child_subreaper(tool)?;
         let others = descendants(&BTreeSet::new()).iter().map(|process| process.proc_id).collect();
         let mut command = Command::new(program);
         command.args(arguments).envs([variable]).stdin(stdin);
-        // Without this, the command would continue without a lock if this process were killed.
-        #[allow(unsafe_code)]
-        // The function only makes system calls, which are allowed between fork and exec.
-        unsafe {
-            command.pre_exec(move || {
-                set_parent_process_death_signal(Some(Signal::KILL))?;
-                // The kernel does not send the signal if the parent died before the call above.
-                if getppid() == tool { Ok(()) } else { Err(Errno::SRCH.into()) }
-            });
-        }
+        bind_to_this_process(&mut command)?;
         Ok(ProcessTree { command: Pid::from_child(&command.spawn()?), status: None, others })
     }
 
@@ -82,46 +68,4 @@ impl ProcessTree {
         // A process may be ending at this moment, or belong to another user.
         pids.into_iter().filter(|pid| kill_process(*pid, signal).is_ok()).count() > 0
     }
-}
-
-/// A process in `/proc`. That directory may belong to an outer namespace, which has other ids.
-struct Process {
-    proc_id: i32,
-    /// The id in the namespace of this process.
-    pid: Pid,
-}
-
-/// Returns the id of a process's parent in `/proc`, and its own ids from the outermost namespace to its own.
-fn read_ids(name: &str) -> Option<(i32, Vec<i32>)> {
-    // The name of a process may not be UTF-8.
-    let status = fs::read(format!("/proc/{name}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
-    let field = |key: &str| -> Option<Vec<i32>> {
-        let line = status.lines().find_map(|line| line.strip_prefix(key))?;
-        line.split_whitespace().map(|id| id.parse().ok()).collect()
-    };
-    Some((
-        *field("PPid:")?.first()?,
-        field("NSpid:").or_else(|| field("Pid:")).filter(|ids| !ids.is_empty())?,
-    ))
-}
-
-/// Returns the descendants of this process, parents first, except for `others` and their descendants.
-fn descendants(others: &BTreeSet<i32>) -> Vec<Process> {
-    let Some((_, own)) = read_ids("self") else { return Vec::new() };
-    let names = fs::read_dir("/proc")
-        .into_iter()
-        .flatten()
-        .filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    let all: Vec<(i32, Vec<i32>)> =
-        names.filter(|name| name.parse::<i32>().is_ok()).filter_map(|name| read_ids(&name)).collect();
-    let (mut found, mut parents) = (Vec::new(), vec![own[0]]);
-    while let Some(parent) = parents.pop() {
-        for (_, ids) in all.iter().filter(|(of, ids)| *of == parent && !others.contains(&ids[0])) {
-            parents.push(ids[0]);
-            let pid = ids.get(own.len() - 1).copied().and_then(Pid::from_raw);
-            found.extend(pid.map(|pid| Process { proc_id: ids[0], pid }));
-        }
-    }
-    found
 }
