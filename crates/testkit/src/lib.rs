@@ -23,8 +23,10 @@ pub mod load;
 pub mod attack_target;
 pub mod clock;
 pub mod corruption;
+#[cfg(target_os = "linux")]
 pub mod faulty_disk;
 pub mod http2;
+#[cfg(target_os = "linux")]
 pub mod network;
 
 // Scenarios. Most of them run briefly in `tests/processes`, and at length in `tests/system`.

@@ -1,9 +1,7 @@
 //! Finds free ports for servers that are killed and restarted on the same port.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::net::TcpListener;
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr, UnixListener};
+use std::net::{TcpListener, UdpSocket};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -19,7 +17,8 @@ pub const HTTP_OFFSET: u16 = 1100;
 pub fn free_port() -> u16 {
     // One process holds the claims of all tests, and some tests open thousands of connections.
     let limit = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit }).unwrap();
+    // macOS has no hard limit, but may refuse more than this.
+    setrlimit(Resource::Nofile, Rlimit { current: limit.or(Some(10_240)), maximum: limit }).unwrap();
     for attempt in 0..100 {
         let drawn = RandomState::new().hash_one(attempt) % u64::from(RANGE.end - RANGE.start);
         let port = RANGE.start + u16::try_from(drawn).expect("the offset is within the range");
@@ -34,8 +33,7 @@ pub fn free_port() -> u16 {
     panic!("no free pair of ports in 100 tries");
 }
 
-/// Claims a port by binding an abstract Unix socket, which the kernel releases when the process exits.
-fn claim(port: u16) -> Option<UnixListener> {
-    let name = SocketAddr::from_abstract_name(format!("rushkv-test-port-{port}")).ok()?;
-    UnixListener::bind_addr(&name).ok()
+/// Claims a port by binding the UDP port with its number, which the kernel releases when the process exits.
+fn claim(port: u16) -> Option<UdpSocket> {
+    UdpSocket::bind(("127.0.0.1", port)).ok()
 }
