@@ -8,7 +8,7 @@ CARGO ?= cargo
 RUN_MODE := $(or $(MODE),dev)
 MODE     ?= release
 # Number of tests that run side by side.
-THREADS ?= $(shell nproc)
+THREADS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 # Keeps tools that are built from source, and the Debian root of the system tests, outside the clone.
 CACHE ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/rushkv
 

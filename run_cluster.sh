@@ -1,4 +1,4 @@
-#!/bin/sh
+#!/usr/bin/env bash
 # Starts a cluster of three nodes on localhost:8080 to 8082 that store their data in ./data/cluster. Ctrl-C stops it.
 #   NODES=4       another number of nodes, up to 16; from four on, the replicas of a dead node move after 20 s
 #   SECURE=1      with TLS and a token, in ./data/secure-cluster
@@ -23,16 +23,21 @@ mkdir -p "$dir"
 # These may be left over from another cluster.
 unset RUSHKV_URL RUSHKV_CA_FILE RUSHKV_TOKEN_FILE
 # The path of a socket must be absolute and short, which $PWD may not be.
-ctl() { ./rushkvctl -s "unix:/proc/self/cwd/$dir/node1/admin.sock" "$@"; }
+short=$(mktemp -d /tmp/rushkv.XXXXXX)
+trap 'rm -r "$short"' EXIT
+ln -s "$PWD/$dir/node1" "$short/node1"
+ctl() { ./rushkvctl -s "unix:$short/node1/admin.sock" "$@"; }
 if [ -n "$secret" ] && [ ! -e "$secret" ]; then ./rushkvctl secret generate "$secret" >/dev/null; fi
-peers=$(seq -s , -f "$host:%g" 8080 $((8079 + count)))
+peers=$(seq -f "$host:%g" 8080 $((8079 + count)) | paste -s -d , -)
 pids=
+# Start each node in its own process group. Otherwise Ctrl-C would reach it twice: directly and through this script.
+set -m
 for n in $(seq "$count"); do
-    # Start each node in its own session. Otherwise Ctrl-C would reach it twice: directly and through this script.
-    setsid ./rushkv -id="node$n" -addr="$host" -port=$((8079 + n)) -data="./$dir/node$n" --set "peers=$peers" \
-        --set cluster.replace_after=20s --set "security.secret_file=$secret" >>"$dir/node$n.log" 2>&1 &
+    ./rushkv -id="node$n" -addr="$host" -port=$((8079 + n)) -data="./$dir/node$n" --set "peers=$peers" \
+        --set cluster.replace_after=20s --set "security.secret_file=$secret" </dev/null >>"$dir/node$n.log" 2>&1 &
     pids="$pids $!"
 done
+set +m
 stop() {
     trap - HUP INT TERM
     # Stop only the processes started here. Each node transfers leadership and closes its data before it exits.
@@ -76,7 +81,7 @@ for pid in $pids; do
     n=$((n + 1))
     echo "$pid" >"$dir/node$n.pid"
 done
-trap 'rm -f "$dir"/node*.pid' EXIT
+trap 'rm -rf "$short" "$dir"/node*.pid' EXIT
 ctl node list || stop 1
 variables="RUSHKV_SERVER=$peers"
 if [ -n "$secret" ]; then

@@ -20,6 +20,23 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       - run: .ci/run
 
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/toolchain
+      - run: make build MODE=dev
+      - run: cargo test --workspace --locked --no-run
+      - run: python3 -m venv venv && venv/bin/pip install ./clients/python
+      - name: Use a cluster
+        run: |
+          ./run_cluster.sh &
+          ./rushkv-cli --timeout 60s put greeting hello
+          ./rushkv-cli lock report -- echo "only one at a time"
+          venv/bin/python -c 'import rushkv; assert rushkv.connect().get("greeting") == b"hello"'
+          kill $! && wait
+
   build:
     if: github.ref_type == 'tag'
     runs-on: ubuntu-24.04
