@@ -17,7 +17,7 @@ case ${SECURE:-0} in
     1) dir=data/secure-cluster host=127.0.0.1 scheme=https secret=data/secure-cluster/cluster.secret ;;
     *) fail "SECURE is $SECURE; use 0 or 1" ;;
 esac
-[ ! -d "$dir/node$((count + 1))" ] || fail "the cluster in $dir has more than $count nodes; raise NODES, or delete the directories of those that have left"
+[ ! -d "$dir/node$((count + 1))" ] || fail "the cluster in $dir has more than $count nodes; raise NODES, delete the directories of those that have left, or delete $dir to start without data"
 make --no-print-directory build MODE="${MODE:-dev}"
 mkdir -p "$dir"
 # These may be left over from another cluster.
