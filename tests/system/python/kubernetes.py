@@ -161,7 +161,7 @@ class Release:
 
 def compose():
     with check("docker-compose accepts the file, which publishes ports only on 127.0.0.1 and mounts files that exist"):
-        config = run(["docker-compose", "--file=packaging/compose.yaml", "--profile=monitoring", "config", "--format=json"])
+        config = run(["docker-compose", "--profile=monitoring", "config", "--format=json"])
         config = json.loads(config.stdout)
         services = config["services"]
         assert {port["host_ip"] for service in services.values() for port in service["ports"]} == {"127.0.0.1"}

@@ -1,12 +1,12 @@
 # Three nodes on one machine, without TLS and tokens. docs/operations/container.md explains them.
 #
-#     make build && docker compose -f packaging/compose.yaml up -d --build
+#     make build && docker compose up -d --build
 #
 # Add `--profile monitoring` before `up` for Prometheus and Grafana.
 name: rushkv
 
 x-node: &node
-  build: ..
+  build: .
   restart: unless-stopped
   # A node hands over its leaderships, and writes a checkpoint.
   stop_grace_period: 1m
@@ -46,7 +46,7 @@ services:
     configs:
       - {source: prometheus, target: /etc/prometheus/prometheus.yml}
     volumes:
-      - ../etc/alerts.yml:/etc/prometheus/alerts.yml:ro
+      - ./etc/alerts.yml:/etc/prometheus/alerts.yml:ro
       - prometheus:/prometheus
 
   grafana:
@@ -61,7 +61,7 @@ services:
       - {source: grafana-datasources, target: /etc/grafana/provisioning/datasources/rushkv.yml}
       - {source: grafana-dashboards, target: /etc/grafana/provisioning/dashboards/rushkv.yml}
     volumes:
-      - ./dashboards:/dashboards:ro
+      - ./packaging/dashboards:/dashboards:ro
 
 configs:
   prometheus:
