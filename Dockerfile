@@ -1,12 +1,25 @@
-# Packs the programs of `make build`. docs/operations/container.md shows how to run the image.
-# The C library of the base must be at least as new as that of the machine that has built them.
+# Builds the image from source. docs/operations/container.md shows how to run it.
+# The C library of BASE must be at least as new as that of RUST.
+ARG RUST=docker.io/library/rust:1.95-bookworm
 ARG BASE=docker.io/library/debian:stable-slim
-FROM ${BASE}
+
+FROM ${RUST} AS build
+WORKDIR /source
+COPY Cargo.toml Cargo.lock Makefile build.rs ./
+COPY benches benches
+COPY console console
+COPY crates crates
+COPY proto proto
+COPY src src
+# "dev" builds several times faster, and runs several times slower.
+ARG MODE=release
+RUN make build MODE="$MODE" && rm -r target && strip --strip-debug rushkv rushkvctl rushkv-cli
+
+FROM ${BASE} AS base
 
 # Backups to S3 need the certificate authorities.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 10001 --user-group --home-dir /data rushkv && install -d -o rushkv -g rushkv -m 700 /data
-COPY rushkv rushkvctl rushkv-cli /usr/local/bin/
 # For a release, the workflow adds the licences of the dependencies.
 COPY *LICENSE* /usr/share/doc/rushkv/
 
@@ -17,3 +30,10 @@ EXPOSE 8080
 # Not `cluster health`: the failure of another node must not get this one restarted.
 HEALTHCHECK --interval=10s --start-period=60s CMD ["rushkvctl", "cluster", "info"]
 CMD ["rushkv"]
+
+# `--target prebuilt` packs the programs of `make build` or of a release instead.
+FROM base AS prebuilt
+COPY rushkv rushkvctl rushkv-cli /usr/local/bin/
+
+FROM base
+COPY --from=build /source/rushkv /source/rushkvctl /source/rushkv-cli /usr/local/bin/

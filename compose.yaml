@@ -1,12 +1,14 @@
 # Three nodes on one machine, without TLS and tokens. docs/operations/container.md explains them.
 #
-#     make build && docker compose up -d --build
+#     docker compose up
 #
 # Add `--profile monitoring` before `up` for Prometheus and Grafana.
 name: rushkv
 
 x-node: &node
-  build: .
+  build:
+    context: .
+    args: {MODE: "${MODE:-release}"}
   restart: unless-stopped
   # A node hands over its leaderships, and writes a checkpoint.
   stop_grace_period: 1m

@@ -82,7 +82,7 @@ jobs:
           image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
           tar --extract --file dist/rushkv-*-linux-x86_64.tar.gz --strip-components=2 --wildcards '*/bin/*'
           cp dist/rushkv-*-licenses.txt THIRD-PARTY-LICENSES
-          docker build --tag "$image" .
+          docker build --target prebuilt --tag "$image" .
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
           docker push "$image"
         env:

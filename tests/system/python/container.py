@@ -20,16 +20,33 @@ NAMESPACE = f"rushkv-container-{os.getpid()}"
 INSIDE = ["nsenter", f"--net=/run/netns/{NAMESPACE}"]
 
 
-def build(buildah, context):
+def create_bases(buildah):
+    """Create the base images without a registry. The one for building gets Rust as a volume."""
     with root_copy() as root:
         base = run([*buildah, "from", "scratch"]).stdout.strip()
         run([*buildah, "add", base, root, "/"], timeout=300)
-        run([*buildah, "commit", "--rm", base, "localhost/base"], timeout=300)
-    context.mkdir()
-    for path in [REPO / "Dockerfile", REPO / ".dockerignore", REPO / "LICENSE", *map(binary, ("rushkv", "rushkvctl", "rushkv-cli"))]:
-        shutil.copy(path, context)
-    options = ["--isolation=chroot", "--format=docker", "--pull-never", "--build-arg=BASE=localhost/base"]
-    run([*buildah, "bud", *options, "-t", "rushkv", context], timeout=300)
+    run([*buildah, "commit", base, "localhost/base"], timeout=300)
+    install = "apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev make"
+    run([*buildah, "run", "--isolation=chroot", base, "sh", "-c", install], timeout=600)
+    variables = ["PATH=/rust/bin:/usr/bin:/bin", "CARGO_HOME=/cargo", "CARGO_NET_OFFLINE=true"]
+    run([*buildah, "config", *(f"--env={variable}" for variable in variables), base])
+    run([*buildah, "commit", "--rm", base, "localhost/rust"], timeout=300)
+
+
+def build(buildah, context):
+    create_bases(buildah)
+    for name in run(["git", "ls-files"]).stdout.splitlines():
+        (context / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(REPO / name, context / name, follow_symlinks=False)
+    bud = [*buildah, "bud", "--isolation=chroot", "--format=docker", "--pull-never"]
+    bud += ["--build-arg=BASE=localhost/base", "--build-arg=RUST=localhost/rust", "--build-arg=MODE=dev"]
+    toolchain = run(["rustc", "--print=sysroot"]).stdout.strip()
+    crates = os.environ.get("CARGO_HOME", pathlib.Path.home() / ".cargo")
+    run(["cargo", "fetch", "--locked"], timeout=600)
+    run([*bud, f"--volume={toolchain}:/rust:ro", f"--volume={crates}:/cargo", "-t", "rushkv", context], timeout=3000)
+    for name in ("rushkv", "rushkvctl", "rushkv-cli"):
+        shutil.copy(binary(name), context)
+    run([*bud, "--target=prebuilt", context], timeout=300)
     return json.loads(run([*buildah, "inspect", "--type=image", "rushkv"]).stdout)["Docker"]["config"]
 
 
@@ -48,7 +65,7 @@ def main():
     with contextlib.ExitStack() as stack:
         scratch = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rushkv-image-", dir="/var/tmp")))
         buildah = ["buildah", "--storage-driver=vfs", "--root", scratch / "store", "--runroot", scratch / "run"]
-        with check("the image builds, and has one volume", needed=True):
+        with check("the image builds from source and from existing programs, and has one volume", needed=True):
             image = build(buildah, scratch / "context")
             assert list(image["Volumes"]) == ["/data"], image
         run(["ip", "netns", "add", NAMESPACE])
