@@ -198,36 +198,6 @@ def tls():
     return Comparison("TLS and tokens, 1 node", cases, shown, baseline="without TLS")
 
 
-def http():
-    """HTTP/1.1 needs a connection for each client, so gRPC is measured both with as many and with its usual two."""
-    server = partial(clusters.rushkv, 1)
-    cases = []
-    for kind in ("put", "get"):
-        for connections in (64, 2):
-            row = f"{kind}s, 64 clients, gRPC on {connections} connections"
-            workload = Workload(f"run {kind} --clients 64 --connections {connections}")
-            cases.append(Case(row, "gRPC", server, "stock", workload))
-            cases.append(Case(row, "HTTP/1.1", server, "http", calls(kind, 64)))
-    return Comparison("HTTP, 1 node", cases, [tables.RATE, tables.RELATIVE_RATE], baseline="gRPC")
-
-
-def beside_etcd(title, workloads, shown):
-    variants = [Variant("RushKV", partial(clusters.rushkv, 3), "stock"), *etcd_if_given(3)]
-    return Comparison(f"{title}, 3 nodes", each_on_each(workloads, variants), shown, baseline=clusters.etcd_name())
-
-
-def beside_puts(title, name, workload, clients, shown):
-    server = partial(clusters.rushkv, 3)
-    row = f"{clients} client(s)"
-    cases = [Case(row, "puts", server, "stock", calls("put", clients)), Case(row, name, server, "stock", workload)]
-    return Comparison(f"{title}, 3 nodes", cases, shown, baseline="puts")
-
-
-def transactions():
-    workloads = {"one condition and two puts, 256 clients": calls("txn", 256)}
-    return beside_etcd("Transactions", workloads, [tables.RATE, tables.RELATIVE_RATE])
-
-
 def across_partitions():
     """Each row has our puts as its baseline."""
     server = partial(clusters.rushkv, 3)
@@ -241,28 +211,6 @@ def across_partitions():
     fairness = tables.Medians("Longest call in ms / calls of the slowest client", ["max_ms", "calls_of_slowest_client"], digits=0)
     shown = [tables.RATE, tables.RELATIVE_RATE, tables.LATENCY, tables.RELATIVE_LATENCY, fairness]
     return Comparison("Transactions with two keys, 3 nodes", cases, shown, baseline="puts")
-
-
-def counter():
-    shown = [tables.RATE, tables.RELATIVE_RATE]
-    return beside_puts("Transactions that add to one key", "transactions", calls("txn-add", 64), 64, shown)
-
-
-def event_latency():
-    """An event often arrives before the response, which counts as 0 ms. Ratios of such latencies mean nothing."""
-    workloads = {"from the response to a put until its event, at 1,000 puts/s": Workload("watch latency")}
-    return beside_etcd("Latency of events", workloads, [tables.LATENCY])
-
-
-def fan_out():
-    workload = Workload("watch fan-out --watchers 1000 --connections 12")
-    workloads = {"from a put until 1,000 watchers have its event": workload}
-    return beside_etcd("Many watchers of one key range", workloads, [tables.LATENCY, tables.RELATIVE_LATENCY])
-
-
-def handover():
-    shown = [tables.LATENCY, tables.RELATIVE_LATENCY]
-    return beside_puts("Handover of a lock", "handovers", Workload("watch handover"), 1, shown)
 
 
 def idle_watchers():

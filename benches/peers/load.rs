@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rushkv_client::{Txn, Write};
 use rushkv_protocol::random::Random;
 use rushkv_tools::cli::bench::load::{Values, Zipf, spread};
 use serde_json::{Value, json};
@@ -125,13 +124,6 @@ impl Shared {
                     _ => target.get(record).await.map(|()| 1),
                 }
             }
-            Work::Txn => {
-                let number = rng.below(keys / 2);
-                let records = ["a", "b"]
-                    .map(|name| (format!("{{{number:010}}}{name}").into(), self.values.pick(rng.next_u64())));
-                target.put_both_unless(format!("{{{number:010}}}frozen").into(), records).await.map(|()| 1)
-            }
-            Work::TxnAdd => target.txn(Txn::default().then(Write::add("counter", 1))).await.map(|()| 1),
             Work::TxnPair => {
                 let quarter = |(key, _): &(Bytes, Bytes)| rushkv_protocol::partitioning::hash(key) >> 62;
                 let first = self.record(rng.below(keys), rng);

@@ -6,7 +6,6 @@
 //! this program for each sample.
 
 mod echo;
-mod http;
 mod load;
 mod redis;
 mod target;
@@ -36,7 +35,7 @@ enum Command {
         #[command(flatten)]
         server: Server,
     },
-    /// Measure watches or locks, and print the result as one line of JSON
+    /// Keep watches open, and print a line once they have started
     Watch {
         #[command(flatten)]
         server: Server,
@@ -87,8 +86,6 @@ pub enum TargetKind {
     Stock,
     /// A generated gRPC client for the API of the Go version
     Original,
-    /// RushKV's HTTP API over HTTP/1.1, with one connection for each client
-    Http,
     Etcd,
     Redis,
     Echo,
@@ -108,10 +105,6 @@ pub enum Work {
     Pipeline,
     /// Scans of 100 consecutive records
     Scan,
-    /// Transactions with one condition and two puts
-    Txn,
-    /// Transactions that add to the same key
-    TxnAdd,
     /// Transactions that put two keys in different partitions, if there are at least four
     TxnPair,
     /// Transactions that put two of the same ten keys

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use rushkv_client::{Client, Condition, ScanOptions, Write};
+use rushkv_client::{Client, ScanOptions, Write};
 use rushkv_protocol::cluster_url::ClusterUrl;
 use rushkv_protocol::proto::original::rush_kv_client::RushKvClient;
 use rushkv_protocol::proto::v1::kv_client::KvClient;
@@ -19,7 +19,6 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
-use crate::http::Http;
 use crate::redis::Redis;
 use crate::{Result, Server, TargetKind};
 
@@ -51,25 +50,9 @@ struct RequestOp {
     put: Option<KeyValue>,
 }
 
-/// etcd's `Compare`. With the defaults of the other fields, it tests that the key has version 0.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Compare {
-    #[prost(bytes = "bytes", tag = "3")]
-    key: Bytes,
-}
-
-/// etcd's `TxnResponse`.
-#[derive(Clone, PartialEq, prost::Message)]
-struct TxnResponse {
-    #[prost(bool, tag = "2")]
-    succeeded: bool,
-}
-
 /// etcd's `TxnRequest`. Also used for batches that are sent to the echo server.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Txn {
-    #[prost(message, repeated, tag = "1")]
-    compare: Vec<Compare>,
     #[prost(message, repeated, tag = "2")]
     success: Vec<RequestOp>,
 }
@@ -106,7 +89,6 @@ pub enum Target {
     Original(RushKvClient<Channel>),
     Etcd(Grpc<Channel>),
     Redis(Redis),
-    Http(Http),
     Echo(Grpc<Channel>),
 }
 
@@ -116,7 +98,6 @@ pub enum Targets {
     RushKv(Vec<Client>),
     Grpc(TargetKind, Vec<Channel>, Authorization),
     Redis(String),
-    Http(Vec<String>),
 }
 
 impl Targets {
@@ -139,7 +120,6 @@ impl Targets {
                 let clients = (0..count.div_ceil(addresses.len())).map(connect);
                 Ok(Targets::RushKv(clients.collect::<std::result::Result<_, _>>()?))
             }
-            TargetKind::Http => Ok(Targets::Http(addresses)),
             TargetKind::Redis => Ok(Targets::Redis(server.address.clone())),
             kind => {
                 let tls = url.as_ref().and_then(|url| url.ca_hash).map(Tls::pinned);
@@ -175,7 +155,6 @@ impl Targets {
                     _ => Target::Echo(Grpc::new(channel)),
                 }
             }
-            Targets::Http(all) => Target::Http(Http::connect(&all[at(all.len())]).await?),
             Targets::Redis(address) => Target::Redis(Redis::connect(address).await?),
         })
     }
@@ -201,7 +180,6 @@ impl Target {
             Target::Etcd(grpc) => {
                 let _: Ignored = unary(grpc, "/etcdserverpb.KV/Put", KeyValue { key, value }).await?;
             }
-            Target::Http(http) => drop(http.call("PUT", &key, value).await?),
             Target::Redis(redis) => redis.set(&[(key, value)]).await?,
             Target::Echo(grpc) => {
                 let _: KeyValue = unary(grpc, "/bench.Echo/One", KeyValue { key, value }).await?;
@@ -229,7 +207,6 @@ impl Target {
                 let found: RangeResponse = unary(grpc, "/etcdserverpb.KV/Range", request).await?;
                 found.records.first().map(|record| record.value.len())
             }
-            Target::Http(http) => Some(http.call("GET", &key, Bytes::new()).await?.len()),
             Target::Redis(redis) => redis.get(&key).await?,
             // The echo server returns the request, so send a request that is as large as a response to a get.
             Target::Echo(grpc) => {
@@ -266,7 +243,6 @@ impl Target {
                     return Err("an operation of a batch failed".into());
                 }
             }
-            Target::Http(_) => return Err("batches are not measured over HTTP".into()),
             Target::Original(_) => return Err("the API of the Go version has no batches".into()),
             Target::Etcd(grpc) => {
                 let _: Ignored = unary(grpc, "/etcdserverpb.KV/Txn", txn(records)).await?;
@@ -279,29 +255,13 @@ impl Target {
         Ok(())
     }
 
-    /// Writes two records if the key `absent` does not exist.
-    pub async fn put_both_unless(&mut self, absent: Bytes, records: [Record; 2]) -> Result<()> {
-        let Target::Etcd(grpc) = self else {
-            let txn = rushkv_client::Txn::default().when(Condition::Absent(absent));
-            return self
-                .txn(records.into_iter().fold(txn, |txn, (key, value)| txn.then(Write::put(key, value))))
-                .await;
-        };
-        let request = Txn { compare: vec![Compare { key: absent }], ..txn(records.into()) };
-        let TxnResponse { succeeded } = unary(grpc, "/etcdserverpb.KV/Txn", request).await?;
-        Ok(succeeded.then_some(()).ok_or("the condition failed")?)
-    }
-
     /// Writes two records in a transaction.
     pub async fn put_both(&mut self, records: [Record; 2]) -> Result<()> {
         if matches!(self, Target::Etcd(_)) {
             return self.batch(records.into()).await;
         }
         let then = records.map(|(key, value)| Write::put(key, value).into()).into();
-        self.txn(rushkv_client::Txn { then, ..Default::default() }).await
-    }
-
-    pub async fn txn(&mut self, txn: rushkv_client::Txn) -> Result<()> {
+        let txn = rushkv_client::Txn { then, ..Default::default() };
         let succeeded = match self {
             Target::RushKv(client) => client.txn(txn).await?.succeeded,
             Target::Stock(client, authorization) => {
@@ -356,5 +316,5 @@ where
 
 fn txn(records: Vec<Record>) -> Txn {
     let put = |(key, value)| RequestOp { put: Some(KeyValue { key, value }) };
-    Txn { compare: Vec::new(), success: records.into_iter().map(put).collect() }
+    Txn { success: records.into_iter().map(put).collect() }
 }
