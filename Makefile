@@ -58,7 +58,7 @@ DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables open
 .DEFAULT_GOAL := build
 .SUFFIXES:
 .PHONY: help run build server cli proto generate generate-go test test-slow test-all test-clients test-release test-deps torture ledger
-.PHONY: bench-peers simulate fuzz lint deny fmt book deb rpm stage release clean
+.PHONY: test-system simulate fuzz lint lint-python deny fmt book deb rpm stage release clean
 
 help: ## list all commands
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-20s %s\n", $$1, $$2 }'
@@ -112,6 +112,11 @@ test-all: ## run the quick and the slow tests: all that need only the toolchain
 test-clients: ## build and test the client libraries (needs Python and Go); QUICK=1 leaves out the long tests
 	@CACHE=$(CACHE) CARGO=$(CARGO) QUICK=$(QUICK) clients/test
 
+# These tests check documented limits, so the nodes run with their real pauses. Cargo builds the tools only together with
+# a test from their package.
+test-system: ## run the system tests in Rust, or those whose names contain ONLY (needs root)
+	@CARGO=$(CARGO) RUSHKV_LOOP_SPEEDUP=1 tests/run --test system --test programs -- --nocapture --test-threads=1 $(ONLY)
+
 test-release: ## run all slow tests and all system tests, and continue where the last run stopped (needs root)
 	@CACHE=$(CACHE) CARGO=$(CARGO) tests/release
 
@@ -126,6 +131,10 @@ lint: ## check the formatting, run clippy and build the API documentation, witho
 	$(CARGO) clippy --workspace --locked -- -D warnings
 	$(CARGO) clippy --package rushkv-client --locked -- -D warnings
 	$(CARGO) doc --workspace --locked --lib --all-features --no-deps --document-private-items
+
+lint-python: ## check the code in Python with ruff
+	tests/with-python ruff check
+	tests/with-python ruff format --diff
 
 deny: $(CARGO_DENY) ## check licences, origins and known vulnerabilities of all dependencies
 	$(CARGO_DENY) --workspace --locked check --allow license-not-encountered bans licenses sources
@@ -163,9 +172,6 @@ torture: ## inject random faults under a checked load for MINUTES (10) per engin
 
 ledger: ## print the results of all runs of make torture
 	@tests/ledger_summary.py
-
-bench-peers: build ## run benchmarks against ETCD and REDIS (paths of their binaries) and a gRPC echo server
-	ETCD=$(ETCD) REDIS=$(REDIS) benches/compare machine one three scale
 
 simulate: ## run SEEDS (500) simulated clusters per scenario, starting with seed FROM (1)
 	RUSHKV_SIM_SEEDS=$(or $(SEEDS),500) RUSHKV_SIM_FROM=$(or $(FROM),1) \

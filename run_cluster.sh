@@ -41,6 +41,7 @@ set +m
 stop() {
     trap - HUP INT TERM
     # Stop only the processes started here. Each node transfers leadership and closes its data before it exits.
+    # shellcheck disable=SC2086  # one word for each process
     kill $pids 2>/dev/null || true
     wait
     exit "$1"

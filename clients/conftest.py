@@ -3,27 +3,32 @@
 import uuid
 
 import pytest
-from secured_cluster import SecuredCluster
+
+from harness import SecuredCluster
+
+
+def running(count, **options):
+    with SecuredCluster(count, "cluster.partitions=4", **options) as cluster:
+        yield cluster
+        # This is faster than a planned stop.
+        cluster.kill_all()
 
 
 @pytest.fixture(scope="module")
 def shared():
     """A cluster for the tests that cause no fault."""
-    with SecuredCluster(3) as cluster:
-        yield cluster
+    yield from running(3)
 
 
 @pytest.fixture
 def cluster():
-    with SecuredCluster(3) as cluster:
-        yield cluster
+    yield from running(3)
 
 
 @pytest.fixture
 def proxied():
     """One node, which clients can only reach through `proxied.proxy`."""
-    with SecuredCluster(1, behind_proxy=True) as cluster:
-        yield cluster
+    yield from running(1, behind_proxy=True)
 
 
 @pytest.fixture

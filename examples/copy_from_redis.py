@@ -7,6 +7,7 @@ import collections
 import sys
 
 import redis
+
 import rushkv
 
 KEY_BYTES_MAX = 4096

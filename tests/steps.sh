@@ -59,8 +59,9 @@ step() {
     passed_steps+=("$file")
 }
 
-# root_step NAME COMMAND...: like `step`, but as root. sudo must work without a password.
+# root_step NAME COMMAND...: like `step`, but as root, and for at most an hour. sudo must work without a password.
 root_step() {
+    set -- "$1" timeout --kill-after=90 "${RUSHKV_SLACK:-1}h" "${@:2}"
     if ((EUID == 0)); then
         step "$@"
         return
@@ -79,7 +80,7 @@ print_summary() {
     for file in "${passed_steps[@]}"; do
         printf '%6d s  %s\n' "$(<"$file.passed")" "${file##*/}"
         seconds=$((seconds + $(<"$file.passed")))
-        count=$(sed -n 's/^\([0-9]*\) passed, 0 failed$/\1/p' "$file.log" | tail -n 1)
+        count=$(sed -n 's/^=* *\([0-9][0-9]*\) passed[, ].*/\1/p' "$file.log" | tail -n 1)
         tests=$((tests + ${count:-0}))
     done
     printf '%6d s  in total\n' "$seconds"

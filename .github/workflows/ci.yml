@@ -47,7 +47,7 @@ jobs:
       - name: Check that the tag is the version
         run: grep --max-count=1 '^version = ' Cargo.toml | grep --fixed-strings "\"${GITHUB_REF_NAME#v}\""
       - run: make release
-      - run: python3 tests/system/python/dist.py
+      - run: tests/with-python pytest tests/system/python/test_dist.py
       - uses: actions/upload-artifact@v4
         with: { name: dist, path: dist }
 

@@ -1,7 +1,8 @@
 import functools
 
 import pytest
-from driver import DRIVERS, Driver
+
+from harness.driver import DRIVERS, Driver
 
 
 @pytest.fixture

@@ -4,8 +4,9 @@ import random
 import time
 
 import pytest
-from driver import outcome_of
-from secured_cluster import SLACK
+
+from harness import SLACK
+from harness.driver import outcome_of
 
 
 @pytest.mark.slow

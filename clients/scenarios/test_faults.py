@@ -6,9 +6,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from driver import Failure
-from harness import poll
-from secured_cluster import WAIT_MAX
+
+from harness import WAIT_MAX, poll
+from harness.driver import Failure
 
 
 class Workload:
@@ -80,7 +80,7 @@ class Workload:
 
 
 def kill(cluster, workload):
-    cluster.kill(0)
+    cluster.nodes[0].kill()
 
 
 def freeze(cluster, workload):
@@ -96,7 +96,9 @@ def split(cluster, workload):
     cluster.split()
 
 
-@pytest.mark.parametrize("fault", [kill, freeze, *(pytest.param(it, marks=pytest.mark.slow) for it in (replace, split))])
+@pytest.mark.parametrize(
+    "fault", [kill, freeze, *(pytest.param(it, marks=pytest.mark.slow) for it in (replace, split))]
+)
 def test_promises_hold_during_a_fault(cluster, connect, fault):
     # The first client only knows the node that fails.
     with Workload([connect(cluster.url_of(0)), connect(cluster.url)]).running() as workload:
@@ -113,7 +115,7 @@ def test_promises_hold_if_responses_are_lost(proxied, connect):
 
 
 def test_a_revoked_token_ends_everything(shared, connect, key):
-    client = connect(shared.add_user("u" + key))
+    client = connect(shared.add_user("u" + key, "read,write *")["url"])
     watch, lock = client.open("watch", prefix=key + "/"), client.open("lock", key=key, ttl=3)
     shared.ctl("user", "remove", "u" + key)
     assert [client.outcome("next", handle=watch) for _ in range(2)] == ["denied", "denied"]

@@ -8,9 +8,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from driver import DRIVERS, outcome_of
-from harness import poll
-from secured_cluster import SLACK, WAIT_MAX, freeze
+
+from harness import SLACK, WAIT_MAX, freeze, poll
+from harness.driver import DRIVERS, outcome_of
 
 # A time to live that no test waits for.
 LONG = 3600
@@ -96,7 +96,9 @@ def test_a_newer_value_is_left_alone(shared, connect, key, op):
     client.call("put", key=key, value="same")
     poll("the loss is reported", lambda: not client.call("held", handle=handle), WAIT_MAX)
     assert client.outcome("close", handle=handle) == ("lost" if op == "lock" else "ok")
-    assert shared.read(key) == "same" and '"ttl_ms"' not in shared.cli("-o", "json", "get", key).stdout.replace('"ttl_ms":null', "")
+    assert shared.read(key) == "same" and '"ttl_ms"' not in shared.cli("-o", "json", "get", key).stdout.replace(
+        '"ttl_ms":null', ""
+    )
 
 
 def test_a_lock_also_excludes_the_same_client(shared, connect, key):
@@ -120,7 +122,18 @@ def test_all_libraries_and_the_tool_take_turns(shared, start_driver, key, tmp_pa
     contenders, turns = [*DRIVERS, "tool"], 10
 
     def hold_with_tool():
-        shared.cli("lock", key, "--ttl", f"{LONG}s", "--", "sh", "-ec", 'mkdir "$0"; echo tool >> "$1"; rmdir "$0"', critical_section, log)
+        shared.cli(
+            "lock",
+            key,
+            "--ttl",
+            f"{LONG}s",
+            "--",
+            "sh",
+            "-ec",
+            'mkdir "$0"; echo tool >> "$1"; rmdir "$0"',
+            critical_section,
+            log,
+        )
 
     def hold_with(library, client):
         handle = client.open("lock", key=key, ttl=LONG)

@@ -4,9 +4,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from driver import outcome_of
-from harness import poll
-from secured_cluster import WAIT_MAX, SecuredCluster
+
+from harness import WAIT_MAX, SecuredCluster, poll
+from harness.driver import outcome_of
 
 
 # After a few calls, libraries use a pipeline.
@@ -20,7 +20,7 @@ def test_a_write_whose_id_is_forgotten_is_not_repeated(proxied, connect, before)
         adding = client.start("add", key="counter")
         poll("the response is lost", lambda: proxied.proxy.loses_responses, WAIT_MAX)
         with proxied.proxy.outage():
-            proxied.restart_as_planned(0)
+            proxied.nodes[0].restart()
 
     assert outcome_of(adding) == "unknown"
     assert proxied.read("counter") == applied
@@ -30,7 +30,7 @@ def test_a_write_whose_id_is_forgotten_is_not_repeated(proxied, connect, before)
 # A single node is the harder case: no other remembers the request ids, so a client must know which calls it has not read.
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_a_planned_stop_leaves_no_outcome_unknown(connect, nodes):
-    with SecuredCluster(nodes) as cluster:
+    with SecuredCluster(nodes, "cluster.partitions=4") as cluster:
         client, stopping, sums = connect(cluster.url), threading.Event(), []
 
         def count():
@@ -39,14 +39,18 @@ def test_a_planned_stop_leaves_no_outcome_unknown(connect, nodes):
 
         def wait_for_progress():
             goal = len(sums) + 200
-            poll("the additions continue", lambda: len(sums) >= goal or any(worker.done() for worker in workers), WAIT_MAX)
+            poll(
+                "the additions continue",
+                lambda: len(sums) >= goal or any(worker.done() for worker in workers),
+                WAIT_MAX,
+            )
 
         with ThreadPoolExecutor(16) as threads:
             workers = [threads.submit(count) for _ in range(16)]
             try:
                 for stop in range(3):
                     wait_for_progress()
-                    cluster.restart_as_planned(stop % nodes)
+                    cluster.nodes[stop % nodes].restart()
                 wait_for_progress()
             finally:
                 stopping.set()

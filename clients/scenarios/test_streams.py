@@ -4,8 +4,9 @@ import random
 import time
 
 import pytest
-from driver import Failure
-from secured_cluster import SLACK
+
+from harness import SLACK
+from harness.driver import Failure
 
 MIB = 1 << 20
 
@@ -54,8 +55,8 @@ def test_a_watch_reports_a_long_outage_and_missed_changes(proxied, connect):
         proxied.cli("put", "k", "2")
         proxied.cli("put", "k", "3")
         # A crash loses the recent changes.
-        proxied.kill(0)
-        proxied.restart(0)
+        proxied.nodes[0].kill()
+        proxied.nodes[0].start()
         proxied.nodes[0].await_ready()
     with pytest.raises(Failure, match="^reset"):
         next_after_outage(client, watch)
@@ -119,11 +120,11 @@ def test_a_client_that_only_watches_finds_other_nodes(cluster, connect):
     client = connect(cluster.url_of(0))
     watch = client.open("watch", prefix="k")
     time.sleep(1)
-    cluster.kill(0)
+    cluster.nodes[0].kill()
     cluster.cli("put", "k", "1")
     assert client.call("next", handle=watch) == ["put", "k", "1"]
 
-    cluster.restart(0)
+    cluster.nodes[0].start()
     for at in range(3):
         cluster.replace(at)
     cluster.cli("put", "k", "2")

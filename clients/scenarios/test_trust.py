@@ -8,8 +8,8 @@ import ssl
 import threading
 
 import pytest
-from harness import binary, poll, run
-from secured_cluster import SLACK, WAIT_MAX
+
+from harness import SLACK, WAIT_MAX, binary, poll, run
 
 
 class Impostor:
@@ -20,12 +20,34 @@ class Impostor:
         self.handshakes, self.received = 0, b""
         (directory / "real.pem").write_text(real_ca)
         self.openssl("genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256", "-out", "fake.key")
-        (directory / "ca.cnf").write_text("basicConstraints=critical,CA:TRUE\nsubjectKeyIdentifier=" + self.key_id("real.pem"))
-        self.openssl("x509", "-in", "real.pem", "-signkey", "fake.key", "-clrext", "-extfile", "ca.cnf", "-out", "fake.pem")
+        (directory / "ca.cnf").write_text(
+            "basicConstraints=critical,CA:TRUE\nsubjectKeyIdentifier=" + self.key_id("real.pem")
+        )
         self.openssl(
-            "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-noenc", "-keyout", "node.key",
-            "-subj", "/CN=node", "-CA", "fake.pem", "-CAkey", "fake.key", "-out", "node.pem",
-            "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE",
+            "x509", "-in", "real.pem", "-signkey", "fake.key", "-clrext", "-extfile", "ca.cnf", "-out", "fake.pem"
+        )
+        self.openssl(
+            "req",
+            "-x509",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+            "-noenc",
+            "-keyout",
+            "node.key",
+            "-subj",
+            "/CN=node",
+            "-CA",
+            "fake.pem",
+            "-CAkey",
+            "fake.key",
+            "-out",
+            "node.pem",
+            "-addext",
+            "subjectAltName=IP:127.0.0.1",
+            "-addext",
+            "basicConstraints=CA:FALSE",
         )
 
     def openssl(self, *words):

@@ -89,7 +89,12 @@ def lead(address: str) -> None:
                     kv.txn(when=[leadership.condition], then=[rushkv.Put("bank/statistics/users", users)])
 
 
-ROUTES: dict[str, Callable[[Form], object]] = {"/sign-up": sign_up, "/balance": balance, "/transfer": transfer, "/status": status}
+ROUTES: dict[str, Callable[[Form], object]] = {
+    "/sign-up": sign_up,
+    "/balance": balance,
+    "/transfer": transfer,
+    "/status": status,
+}
 
 
 class Handler(BaseHTTPRequestHandler):

@@ -1,4 +1,4 @@
-// Uses the console in Chromium. tests/system/python/console.py starts the cluster, and describes it on standard input.
+// Uses the console in Chromium. tests/system/python/test_console.py starts the cluster, and describes it on standard input.
 // If SCREENSHOTS names a directory, it receives a picture of each inspected state in both themes.
 
 const assert = require("node:assert/strict");

@@ -3,7 +3,7 @@
 //!
 //! The checks read the sources as text, so they don't see paths that macros create.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -558,26 +558,6 @@ fn files_are_short_and_start_with_a_description() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-#[test]
-fn the_runner_knows_every_script() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut files = Vec::new();
-    collect(&root.join("tests/system/python"), &mut files);
-    // Python files without a `#!` line are helpers.
-    let is_script = |file: &PathBuf| {
-        file.extension().is_some_and(|extension| extension == "py")
-            && fs::read_to_string(file).unwrap().starts_with("#!")
-    };
-    let scripts = files.iter().filter(|file| is_script(file));
-    let scripts: BTreeSet<String> =
-        scripts.map(|file| file.file_stem().unwrap().to_str().unwrap().to_string()).collect();
-    let runner = fs::read_to_string(root.join("tests/system/run")).unwrap();
-    let (_, rest) = runner.split_once("SCRIPTS = {").unwrap();
-    let (runnable, _) = rest.split_once('}').unwrap();
-    let runnable: BTreeSet<String> = runnable.split('"').skip(1).step_by(2).map(str::to_string).collect();
-    assert_eq!(runnable, scripts, "SCRIPTS in tests/system/run must list the scripts in tests/system/python");
 }
 
 /// Each file directly in `tests/` is a program of its own, and linking it adds to every run of `make test`. An included

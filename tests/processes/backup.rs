@@ -1,4 +1,4 @@
-//! Backs up and restores real nodes, to directories. `tests/system/python/backup.py` does the same with S3.
+//! Backs up and restores real nodes, to directories. `tests/system/python/test_backup.py` does the same with S3.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -76,13 +76,29 @@ class Samples:
             print(f"{at:.1f},{measure},{source},{value:.1f}", file=file)
 
 
-COLOURS = ["#2a6fdb", "#d9480f", "#2b8a3e", "#9c36b5", "#c99a06", "#0c8599", "#e64980", "#5c940d", "#495057", "#8d5524", "#74a9f5", "#000000"]
+COLOURS = [
+    "#2a6fdb",
+    "#d9480f",
+    "#2b8a3e",
+    "#9c36b5",
+    "#c99a06",
+    "#0c8599",
+    "#e64980",
+    "#5c940d",
+    "#495057",
+    "#8d5524",
+    "#74a9f5",
+    "#000000",
+]
 LEFT, WIDTH, HEIGHT, PANEL = 60, 720, 120, 170
 
 
 def draw(samples, faults, seconds, path):
     """Draw a panel for each measure. The warm-up is grey, and each of the times in `faults` is a vertical line."""
-    x = lambda at: LEFT + WIDTH * min(at / seconds, 1)
+
+    def x(at):
+        return LEFT + WIDTH * min(at / seconds, 1)
+
     sources = sorted({source for series in samples.series.values() for source in series})
     colours, shapes, top = dict(zip(sources, COLOURS)), [], 30
     for measure, series in samples.series.items():
@@ -90,20 +106,33 @@ def draw(samples, faults, seconds, path):
         # Faults delay calls by seconds, which would flatten the usual latency.
         is_logarithmic = measure in ("p99_ms", "fsync_ms")
         scale = math.log1p if is_logarithmic else float
-        y = lambda value: top + HEIGHT * (1 - scale(value) / scale(highest))
+
+        def y(value):
+            return top + HEIGHT * (1 - scale(value) / scale(highest))
+
         shapes.append(f'<text x="{LEFT}" y="{top - 8}" font-weight="bold">{ALL_MEASURES[measure].title}</text>')
         shapes.append(f'<rect x="{LEFT}" y="{top}" width="{WIDTH * WARM_UP:.0f}" height="{HEIGHT}" fill="#f1f1f1"/>')
         shapes += [f'<path d="M{x(at):.0f} {top}v{HEIGHT}" stroke="#f3c9c9"/>' for at in faults]
-        for tick in [it for it in (1, 10, 100, 1000, 10_000) if it <= highest] if is_logarithmic else (0, highest / 2, highest):
+        for tick in (
+            [it for it in (1, 10, 100, 1000, 10_000) if it <= highest] if is_logarithmic else (0, highest / 2, highest)
+        ):
             shapes.append(f'<path d="M{LEFT} {y(tick):.0f}h{WIDTH}" stroke="#dddddd"/>')
             shapes.append(f'<text x="{LEFT - 6}" y="{y(tick) + 4:.0f}" text-anchor="end">{tick:.0f}</text>')
         for at in (seconds * step / 9 for step in range(10)):
-            shapes.append(f'<text x="{x(at):.0f}" y="{top + HEIGHT + 16}" text-anchor="middle">{round(at / 60, 1):g}</text>')
+            shapes.append(
+                f'<text x="{x(at):.0f}" y="{top + HEIGHT + 16}" text-anchor="middle">{round(at / 60, 1):g}</text>'
+            )
         for row, (source, points) in enumerate(sorted(series.items())):
             line = " ".join(f"{x(at):.0f},{y(value):.0f}" for at, value in points)
             shapes.append(f'<polyline points="{line}" fill="none" stroke="{colours[source]}"/>')
-            shapes.append(f'<text x="{LEFT + WIDTH + 10}" y="{top + 10 + 14 * row}" fill="{colours[source]}">{source}</text>')
+            shapes.append(
+                f'<text x="{LEFT + WIDTH + 10}" y="{top + 10 + 14 * row}" fill="{colours[source]}">{source}</text>'
+            )
         top += PANEL
-    shapes.append(f'<text x="{LEFT}" y="{top - 10}" fill="#666666">Minutes. The warm-up is grey, and each red line is a fault.</text>')
+    shapes.append(
+        f'<text x="{LEFT}" y="{top - 10}" fill="#666666">Minutes. The warm-up is grey, and each red line is a fault.</text>'
+    )
     head = f'<svg xmlns="http://www.w3.org/2000/svg" width="{LEFT + WIDTH + 80}" height="{top}" font-family="sans-serif" font-size="13">'
-    path.write_text("\n".join([head, '<rect width="100%" height="100%" fill="white"/>', *shapes, "</svg>\n"]), encoding="utf-8")
+    path.write_text(
+        "\n".join([head, '<rect width="100%" height="100%" fill="white"/>', *shapes, "</svg>\n"]), encoding="utf-8"
+    )

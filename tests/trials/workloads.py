@@ -9,9 +9,8 @@ import random
 import threading
 import time
 
-from driver import DRIVERS, Driver, Failure
-from harness import Failed, binary, note, poll, run
-from secured_cluster import WAIT_MAX
+from harness import WAIT_MAX, Failed, binary, poll, run
+from harness.driver import DRIVERS, Driver, Failure
 
 
 class Client(Driver):
@@ -76,7 +75,9 @@ class Load(contextlib.ExitStack):
             try:
                 work()
             except Exception as error:
-                self.failures.append(f"{name}, at {time.strftime('%T', time.gmtime())}: {type(error).__name__}: {error}")
+                self.failures.append(
+                    f"{name}, at {time.strftime('%T', time.gmtime())}: {type(error).__name__}: {error}"
+                )
 
         thread = threading.Thread(target=guarded, daemon=True)
         thread.start()
@@ -113,7 +114,9 @@ class Load(contextlib.ExitStack):
         self.raise_failures()
         for client in self.clients:
             errors = {outcome: count for outcome, count in client.outcomes.items() if outcome != "ok"}
-            note(f"{client.library}: {client.outcomes['ok']} calls, {client.outcomes['ok'] / seconds:.0f}/s; errors: {errors or 'none'}")
+            print(
+                f"{client.library}: {client.outcomes['ok']} calls, {client.outcomes['ok'] / seconds:.0f}/s; errors: {errors or 'none'}"
+            )
 
 
 def assert_same(expected, found):
@@ -137,17 +140,25 @@ class Records:
         return f"records/{number:07}"
 
     def value(self, number, version):
-        return f"{version}:" + hashlib.shake_128(f"{number} {version}".encode()).hexdigest(self.sizes[number % len(self.sizes)] // 2)
+        return f"{version}:" + hashlib.shake_128(f"{number} {version}".encode()).hexdigest(
+            self.sizes[number % len(self.sizes)] // 2
+        )
 
     def load(self, cluster):
-        lines = (json.dumps({"key": self.key(number), "value": self.value(number, 0)}) + "\n" for number in range(len(self.versions)))
+        lines = (
+            json.dumps({"key": self.key(number), "value": self.value(number, 0)}) + "\n"
+            for number in range(len(self.versions))
+        )
         cluster.cli("import", "-", stdin="".join(lines), timeout=10 * WAIT_MAX)
 
     def start(self, load, rate):
         writers = load.clients * self.WRITERS_PER_CLIENT
         for at, client in enumerate(writers):
             numbers = range(at, len(self.versions), len(writers))
-            step = lambda client=client, numbers=numbers: self.update(client, random.choice(numbers))
+
+            def step(client=client, numbers=numbers):
+                return self.update(client, random.choice(numbers))
+
             load.repeat(f"Records.update with {client.library}", rate / self.WRITERS_PER_CLIENT, step)
         load.repeat_on_each_client(rate / 100, self.scan)
 
@@ -168,13 +179,17 @@ class Records:
 
     def check(self, number, value):
         versions = [self.versions[number], *self.unknown.get(number, ())]
-        assert any(value == self.value(number, it) for it in versions), f"{self.key(number)} is {value!s:.20}; expected a version in {versions}"
+        assert any(value == self.value(number, it) for it in versions), (
+            f"{self.key(number)} is {value!s:.20}; expected a version in {versions}"
+        )
 
     def verify(self, cluster):
         values = cluster.values("records/")
         for number in range(len(self.versions)):
             self.check(number, values.get(self.key(number)))
-        note(f"{len(values)} records of {sum(map(len, values.values())) >> 20} MiB, {next(self.new_versions) - 1} puts")
+        print(
+            f"{len(values)} records of {sum(map(len, values.values())) >> 20} MiB, {next(self.new_versions) - 1} puts"
+        )
 
 
 class Bank:
@@ -203,7 +218,11 @@ class Bank:
 
     def audit(self, url):
         gets = [word for account in self.ACCOUNTS for word in ("--then", f"get {account}")]
-        done = run([binary("rushkv-cli"), "--timeout", f"{WAIT_MAX}s", "txn", *gets], env={"RUSHKV_URL": url}, timeout=2 * WAIT_MAX)
+        done = run(
+            [binary("rushkv-cli"), "--timeout", f"{WAIT_MAX}s", "txn", *gets],
+            env={"RUSHKV_URL": url},
+            timeout=2 * WAIT_MAX,
+        )
         total = sum(map(int, done.stdout.split()))
         assert total == 0, f"the accounts sum to {total}"
         self.audits += 1
@@ -212,8 +231,10 @@ class Bank:
         found = {key: int(value) for key, value in cluster.values(self.PREFIX).items()}
         assert sum(found.values()) == 0, found
         for key in self.ACCOUNTS:
-            assert abs(found.get(key, 0) - self.balances[key]) <= self.unknown[key], f"{key} is {found.get(key)}, not {self.balances[key]}"
-        note(f"{self.transfers} transfers, {self.audits} audits")
+            assert abs(found.get(key, 0) - self.balances[key]) <= self.unknown[key], (
+                f"{key} is {found.get(key)}, not {self.balances[key]}"
+            )
+        print(f"{self.transfers} transfers, {self.audits} audits")
 
 
 class Counter:
@@ -232,8 +253,10 @@ class Counter:
 
     def verify(self, cluster):
         total = int(cluster.read(self.KEY))
-        assert sum(self.outcomes) <= total <= len(self.outcomes), f"{total} after {sum(self.outcomes)} of {len(self.outcomes)} additions"
-        note(f"{total} additions")
+        assert sum(self.outcomes) <= total <= len(self.outcomes), (
+            f"{total} after {sum(self.outcomes)} of {len(self.outcomes)} additions"
+        )
+        print(f"{total} additions")
 
 
 class Sessions:
@@ -248,11 +271,13 @@ class Sessions:
         load.repeat_on_each_client(rate, self.create)
 
     def create(self, client):
-        client.write("put", key=f"{self.PREFIX}{next(self.numbers)}", value=str(time.monotonic() + self.TTL), ttl=self.TTL)
+        client.write(
+            "put", key=f"{self.PREFIX}{next(self.numbers)}", value=str(time.monotonic() + self.TTL), ttl=self.TTL
+        )
 
     def verify(self, cluster):
         poll("all sessions have expired", lambda: not cluster.scan(self.PREFIX), self.TTL + WAIT_MAX, 1)
-        note(f"{next(self.numbers)} sessions")
+        print(f"{next(self.numbers)} sessions")
 
 
 class Locks:
@@ -277,7 +302,7 @@ class Locks:
 
     def verify(self, cluster):
         assert self.turns.keys() == DRIVERS.keys(), self.turns
-        note(f"turns: {dict(self.turns)}")
+        print(f"turns: {dict(self.turns)}")
 
 
 class Queue:
@@ -316,7 +341,7 @@ class Queue:
         assert 0 <= hidden <= len(self.unknown_takes), f"the counter is {done} after {len(self.taken)} jobs"
         missing = sorted(self.added.difference(self.taken, waiting))
         assert len(missing) <= hidden, f"{len(missing) - hidden} of these jobs are lost: {missing[:10]}"
-        note(f"{done} jobs done, {len(waiting)} waiting")
+        print(f"{done} jobs done, {len(waiting)} waiting")
 
 
 class Mirror:
@@ -344,7 +369,9 @@ class Mirror:
         self.events[kind] += 1
         now = time.monotonic()
         if key == Counter.KEY and now > self.merges_until:
-            assert int(value) == int(self.values.get(key, 0)) + 1, f"the counter went from {self.values.get(key)} to {value}"
+            assert int(value) == int(self.values.get(key, 0)) + 1, (
+                f"the counter went from {self.values.get(key)} to {value}"
+            )
         if kind == "put":
             self.values[key] = value
         elif now < self.merges_until:
@@ -384,4 +411,4 @@ class Watches:
                 poll("the watch has caught up", lambda: mirror.values == state, WAIT_MAX / 2)
             self.load.raise_failures()
             assert_same(state, mirror.values)
-            note(f"{mirror.client.library}: {dict(mirror.events)}")
+            print(f"{mirror.client.library}: {dict(mirror.events)}")

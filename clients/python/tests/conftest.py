@@ -4,9 +4,9 @@ import sys
 import textwrap
 
 import pytest
-from secured_cluster import WAIT_MAX
 
 import rushkv
+from harness import WAIT_MAX
 
 
 @pytest.fixture
@@ -24,7 +24,9 @@ def script(shared, key):
         prelude = f"import asyncio, gc, os, sys, threading, time, rushkv\nkv, key = rushkv.connect(timeout={WAIT_MAX}), {key!r}\n"
         env = {**os.environ, "RUSHKV_URL": url or shared.url}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-        started.append(subprocess.Popen([sys.executable, "-u", "-c", prelude + textwrap.dedent(code)], env=env, **pipes))
+        started.append(
+            subprocess.Popen([sys.executable, "-u", "-c", prelude + textwrap.dedent(code)], env=env, **pipes)
+        )
         return started[-1]
 
     yield start

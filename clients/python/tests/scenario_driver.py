@@ -7,9 +7,15 @@ import sys
 import rushkv
 
 KINDS = [
-    (asyncio.CancelledError, "cancelled"), (ValueError, "invalid"), (rushkv.AccessDenied, "denied"),
-    (rushkv.ConditionFailed, "condition"), (rushkv.Unavailable, "unavailable"), (rushkv.OutcomeUnknown, "unknown"),
-    (rushkv.WatchReset, "reset"), (rushkv.LockLost, "lost"), (Exception, "bug"),
+    (asyncio.CancelledError, "cancelled"),
+    (ValueError, "invalid"),
+    (rushkv.AccessDenied, "denied"),
+    (rushkv.ConditionFailed, "condition"),
+    (rushkv.Unavailable, "unavailable"),
+    (rushkv.OutcomeUnknown, "unknown"),
+    (rushkv.WatchReset, "reset"),
+    (rushkv.LockLost, "lost"),
+    (Exception, "bug"),
 ]
 client = rushkv.asyncio.connect()
 handles = {}
@@ -26,12 +32,14 @@ async def run(request):
         case "add", _:
             return await kv.add(key)
         case "transfer", _:
+
             async def transfer(tx):
                 for name, amount in ((request["from"], -1), (request["to"], 1)):
                     tx.put(name, int(await tx.get(name) or 0) + amount)
 
             await kv.transact(transfer)
         case "take", _:
+
             async def take(tx):
                 for job in await tx.scan(request["prefix"], limit=1):
                     tx.delete(job.key)
@@ -46,14 +54,18 @@ async def run(request):
             return len([None async for _ in scan])
         case "watch", _:
             position = handles[request["position_of"]].position if "position_of" in request else b""
-            handles[handle] = await kv.watch(request["prefix"], changes_only=request.get("changes_only", False), position=position)
+            handles[handle] = await kv.watch(
+                request["prefix"], changes_only=request.get("changes_only", False), position=position
+            )
             if "then_put" in request:
                 await kv.put(request["then_put"], "")
         case "next", watch:
             event = await anext(watch)
             return [event.kind, event.key.decode(), event.value.decode()]
         case "lock", _:
-            handles[handle] = await kv.lock(key, ttl=request["ttl"], wait=request.get("wait"), value=request.get("value")).acquire()
+            handles[handle] = await kv.lock(
+                key, ttl=request["ttl"], wait=request.get("wait"), value=request.get("value")
+            ).acquire()
             return handles[handle].fencing_token
         case "register", _:
             handles[handle] = await kv.register(key, request["value"], ttl=request["ttl"])
@@ -68,7 +80,9 @@ async def run(request):
 async def respond(request):
     # Unlike `wait_for`, this cancels a call that has started, however short the time is.
     cancel = asyncio.current_task().cancel
-    timer = asyncio.get_running_loop().call_later(request["cancel_after"], cancel) if "cancel_after" in request else None
+    timer = (
+        asyncio.get_running_loop().call_later(request["cancel_after"], cancel) if "cancel_after" in request else None
+    )
     try:
         response = {"ok": await run(request)}
     except (Exception, asyncio.CancelledError) as error:

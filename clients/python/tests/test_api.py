@@ -9,10 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
-from harness import free_port, poll
-from secured_cluster import WAIT_MAX
 
 import rushkv
+from harness import WAIT_MAX, free_port, poll
 
 
 def test_writes_and_their_conditions(kv, key):
@@ -44,7 +43,10 @@ def test_a_scan_returns_all_pages(kv, key):
     keys = [f"{key}/{number:04}".encode() for number in range(2500)]
     kv.batch(rushkv.Put(each, "v") for each in keys)
     assert [record.key for record in kv.scan(key)] == keys
-    assert [record[:2] for record in kv.scan(start=keys[1], end=keys[3], reverse=True, keys_only=True)] == [(keys[2], b""), (keys[1], b"")]
+    assert [record[:2] for record in kv.scan(start=keys[1], end=keys[3], reverse=True, keys_only=True)] == [
+        (keys[2], b""),
+        (keys[1], b""),
+    ]
     assert list(kv.scan(key, limit=0)) == []
 
 
@@ -96,7 +98,11 @@ def test_a_live_map_follows_its_keys(kv, key):
     config = kv.live_map(key)
     assert dict(config) == {f"{key}a".encode(): b"1"} and not config.wait_for_change(0.05)
     kv.delete(key + "a")
-    assert config.wait_for_change(WAIT_MAX) and (len(config), config.get(key + "a"), config.staleness) == (0, None, None)
+    assert config.wait_for_change(WAIT_MAX) and (len(config), config.get(key + "a"), config.staleness) == (
+        0,
+        None,
+        None,
+    )
 
 
 def test_leaving_with_after_a_loss_raises_unless_another_exception_does(kv, key):
@@ -153,31 +159,34 @@ def test_an_unreachable_cluster_has_written_nothing():
     assert not failed.value.may_have_happened
 
 
-@pytest.mark.parametrize(("name", "kind", "call"), [
-    ("key", TypeError, lambda kv: kv.get(1)),
-    ("key", ValueError, lambda kv: kv.get("")),
-    ("key", ValueError, lambda kv: kv.get("\ud800")),
-    ("value", TypeError, lambda kv: kv.put("k", None)),
-    ("value", TypeError, lambda kv: kv.put("k", True)),
-    ("value", ValueError, lambda kv: kv.put("k", bytes(2**20 + 1))),
-    ("ttl", TypeError, lambda kv: kv.put("k", "v", ttl="60")),
-    ("ttl", ValueError, lambda kv: kv.put("k", "v", ttl=float("nan"))),
-    ("ttl", ValueError, lambda kv: kv.touch("k", 10**400)),
-    ("if_etag", ValueError, lambda kv: kv.put("k", "v", if_etag="7")),
-    ("if_absent", ValueError, lambda kv: kv.put("k", "v", if_absent=True, if_exists=True)),
-    ("delta", ValueError, lambda kv: kv.add("k", 2**63)),
-    ("keys", TypeError, lambda kv: kv.get_many("key")),
-    ("writes", TypeError, lambda kv: kv.batch([rushkv.Get("k")])),
-    ("when", TypeError, lambda kv: kv.txn(when=rushkv.Absent("k"))),
-    ("limit", ValueError, lambda kv: kv.scan(limit=-1)),
-    ("prefix", ValueError, lambda kv: kv.scan("a", start="b")),
-    ("key", ValueError, lambda kv: kv.watch(key="")),
-    ("wait", ValueError, lambda kv: kv.lock("k", wait=-1)),
-    ("timeout", ValueError, lambda kv: kv.with_timeout(0)),
-    ("function", TypeError, lambda kv: kv.transact(asyncio.sleep)),
-    ("if_absent", TypeError, lambda kv: kv.put("k", "v", if_etag=None)),
-    ("url", TypeError, lambda kv: rushkv.connect(8080)),
-])
+@pytest.mark.parametrize(
+    ("name", "kind", "call"),
+    [
+        ("key", TypeError, lambda kv: kv.get(1)),
+        ("key", ValueError, lambda kv: kv.get("")),
+        ("key", ValueError, lambda kv: kv.get("\ud800")),
+        ("value", TypeError, lambda kv: kv.put("k", None)),
+        ("value", TypeError, lambda kv: kv.put("k", True)),
+        ("value", ValueError, lambda kv: kv.put("k", bytes(2**20 + 1))),
+        ("ttl", TypeError, lambda kv: kv.put("k", "v", ttl="60")),
+        ("ttl", ValueError, lambda kv: kv.put("k", "v", ttl=float("nan"))),
+        ("ttl", ValueError, lambda kv: kv.touch("k", 10**400)),
+        ("if_etag", ValueError, lambda kv: kv.put("k", "v", if_etag="7")),
+        ("if_absent", ValueError, lambda kv: kv.put("k", "v", if_absent=True, if_exists=True)),
+        ("delta", ValueError, lambda kv: kv.add("k", 2**63)),
+        ("keys", TypeError, lambda kv: kv.get_many("key")),
+        ("writes", TypeError, lambda kv: kv.batch([rushkv.Get("k")])),
+        ("when", TypeError, lambda kv: kv.txn(when=rushkv.Absent("k"))),
+        ("limit", ValueError, lambda kv: kv.scan(limit=-1)),
+        ("prefix", ValueError, lambda kv: kv.scan("a", start="b")),
+        ("key", ValueError, lambda kv: kv.watch(key="")),
+        ("wait", ValueError, lambda kv: kv.lock("k", wait=-1)),
+        ("timeout", ValueError, lambda kv: kv.with_timeout(0)),
+        ("function", TypeError, lambda kv: kv.transact(asyncio.sleep)),
+        ("if_absent", TypeError, lambda kv: kv.put("k", "v", if_etag=None)),
+        ("url", TypeError, lambda kv: rushkv.connect(8080)),
+    ],
+)
 def test_a_wrong_argument_is_named(kv, name, kind, call):
     with pytest.raises(kind, match=name):
         call(kv)
@@ -187,7 +196,11 @@ def test_a_wrong_argument_is_named(kv, name, kind, call):
 def test_asyncio_has_the_same_methods(name):
     def signatures(module):
         methods = inspect.getmembers(getattr(module, name), inspect.isfunction)
-        return {it: re.sub(r"Awaitable\[_T]", "_T", str(inspect.signature(method))) for it, method in methods if it[0] != "_"}
+        return {
+            it: re.sub(r"Awaitable\[_T]", "_T", str(inspect.signature(method)))
+            for it, method in methods
+            if it[0] != "_"
+        }
 
     def details(module):
         methods = inspect.getmembers(getattr(module, name), inspect.isfunction)

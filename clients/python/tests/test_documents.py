@@ -10,10 +10,9 @@ import urllib.parse
 import urllib.request
 
 import pytest
-from harness import REPO, poll, run
-from secured_cluster import WAIT_MAX
 
 import rushkv
+from harness import REPO, WAIT_MAX, poll, run
 
 
 def python_of(page):
@@ -43,7 +42,9 @@ def post(address, path, **form):
 
 def test_the_service_survives_the_kill_of_a_node(cluster):
     argv, env = [sys.executable, REPO / "examples/service/service.py", "0"], {**os.environ, "RUSHKV_URL": cluster.url}
-    processes = [subprocess.Popen(argv, env=env, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) for _ in range(2)]
+    processes = [
+        subprocess.Popen(argv, env=env, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) for _ in range(2)
+    ]
     try:
         instances = {process.stdout.readline().split()[-1]: process for process in processes}
         first, second = instances
@@ -52,7 +53,7 @@ def test_the_service_survives_the_kill_of_a_node(cluster):
         bob = post(second, "/sign-up", email="b@example.com")
         for number in range(20):
             if number == 5:
-                cluster.kill(0)
+                cluster.nodes[0].kill()
             assert post((first, second)[number % 2], "/transfer", to="b@example.com", amount=5, **alice) == {"sent": 5}
         assert post(first, "/transfer", to="b@example.com", amount=1, **alice) == 409
         assert post(first, "/balance", **bob) == {"balance": 200}

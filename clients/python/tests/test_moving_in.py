@@ -6,10 +6,8 @@ import re
 import subprocess
 import sys
 
-from harness import REPO, binary, free_port, poll, run
-from secured_cluster import WAIT_MAX
-
 import rushkv
+from harness import REPO, WAIT_MAX, binary, free_port, poll, run
 
 
 @contextlib.contextmanager
@@ -26,7 +24,11 @@ def test_from_etcd(proxied, tmp_path):
     client, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     urls = [f"--{kind}-client-urls={client}" for kind in ("listen", "advertise")]
     urls += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}", f"--initial-cluster=default={peer}"]
-    env = {"ETCDCTL_ENDPOINTS": client, "RUSHKV_URL": proxied.url, "PATH": f"{binary('rushkv-cli').parent}:{os.environ['PATH']}"}
+    env = {
+        "ETCDCTL_ENDPOINTS": client,
+        "RUSHKV_URL": proxied.url,
+        "PATH": f"{binary('rushkv-cli').parent}:{os.environ['PATH']}",
+    }
     page = (REPO / "docs/guides/coming-from-etcd.md").read_text(encoding="utf-8")
     first, second = (["bash", "-ec", commands] for commands in re.findall(r"```bash\n(.*?)```", page, re.S))
     kv = rushkv.connect(proxied.url, timeout=WAIT_MAX)
@@ -37,7 +39,9 @@ def test_from_etcd(proxied, tmp_path):
         run(["bash", "-ec", fill], env=env)
         run(["bash", "-ec", "etcdctl get nothing -w json | rushkv-cli import --format etcd -"], env=env)
         refused = run(first, env=env, cwd=tmp_path, ok=(2,)).stderr
-    assert "leased: it has a lease" in refused and "large: the value is 1200000 bytes" in refused and list(kv.scan()) == []
+    assert (
+        "leased: it has a lease" in refused and "large: the value is 1200000 bytes" in refused and list(kv.scan()) == []
+    )
     run(second, env=env, cwd=tmp_path)
     assert [record[:2] for record in kv.scan()] == [(b"empty", b""), (b"text", "é".encode()), (b"\xff", b"\xff\0\n")]
 
@@ -47,7 +51,10 @@ def test_from_redis(proxied, tmp_path):
 
     port = free_port()
     source, kv = redis.Redis("127.0.0.1", port), rushkv.connect(proxied.url, timeout=WAIT_MAX)
-    strings = {b"%d" % number: b"%d" % number for number in range(5000)} | {b"\xff": b"", **{b"big%d" % it: bytes(2**20) for it in range(5)}}
+    strings = {b"%d" % number: b"%d" % number for number in range(5000)} | {
+        b"\xff": b"",
+        **{b"big%d" % it: bytes(2**20) for it in range(5)},
+    }
     with server("redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", cwd=tmp_path):
         poll("Redis serves", lambda: run(["redis-cli", "-p", port, "ping"], ok=None).stdout == "PONG\n", WAIT_MAX)
         source.mset(strings | {b"": b"no key", b"huge": bytes(2**20 + 1)})

@@ -5,8 +5,8 @@ import sys
 import time
 
 import pytest
-from harness import run
-from secured_cluster import SLACK, WAIT_MAX
+
+from harness import SLACK, WAIT_MAX, run
 
 ENDINGS = [
     "",
@@ -109,10 +109,19 @@ def test_counters_from_several_children_are_exact(run_script):
     """)
 
 
-@pytest.mark.parametrize("wait", ["kv.lock(key).acquire()", "next(kv.watch(key + '/'))", "asyncio.run(rushkv.asyncio.connect().lock(key).acquire())"])
+@pytest.mark.parametrize(
+    "wait",
+    [
+        "kv.lock(key).acquire()",
+        "next(kv.watch(key + '/'))",
+        "asyncio.run(rushkv.asyncio.connect().lock(key).acquire())",
+    ],
+)
 def test_ctrl_c_ends_a_wait(kv, key, script, wait):
     with kv.lock(key):
-        process = script(f"import signal; signal.signal(signal.SIGINT, signal.default_int_handler); kv.get(key); print(); {wait}")
+        process = script(
+            f"import signal; signal.signal(signal.SIGINT, signal.default_int_handler); kv.get(key); print(); {wait}"
+        )
         process.stdout.readline()
         time.sleep(0.5)
         process.send_signal(signal.SIGINT)
@@ -161,5 +170,5 @@ def test_a_child_knows_the_nodes_that_its_parent_has_found(cluster, script):
     """
     process = script(code, cluster.url_of(0))
     process.stdout.readline()
-    cluster.kill(0)
+    cluster.nodes[0].kill()
     assert process.communicate("\n", 2 * WAIT_MAX) == ("b'1'\n", "")

@@ -111,7 +111,7 @@ pub const CALL_BYTES: usize = 8 * 1024;
 pub const OPERATION_BYTES: usize = 400;
 
 /// The memory in bytes that a transaction needs in addition to [`CALL_BYTES`], for its futures. This is an estimate,
-/// which `tests/system/python/attacks.py` checks. It counts towards [`REQUEST_BYTES_MAX`].
+/// which `tests/system/python/test_attacks.py` checks. It counts towards [`REQUEST_BYTES_MAX`].
 pub const TXN_BYTES: usize = 12 * 1024;
 
 /// The memory in bytes that an idle, endless stream needs.

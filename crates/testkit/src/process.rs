@@ -17,7 +17,7 @@ pub use crate::ports::{HTTP_OFFSET, free_port};
 pub const SECRET_FILE: &str = "RUSHKV__SECURITY__SECRET_FILE";
 
 /// Environment variable that shortens the pauses of background loops: see `crates/base/src/dev_build.rs`. Set it to 1
-/// to run the tests with the real pauses, as `tests/system/run` does.
+/// to run the tests with the real pauses, as `make test-system` does.
 const LOOP_SPEEDUP: &str = "RUSHKV_LOOP_SPEEDUP";
 
 /// Time limit for a daemon to start serving.

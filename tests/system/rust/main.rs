@@ -1,5 +1,5 @@
 //! The system tests that are written in Rust. They take long, or need root and the packages of `make test-deps`.
-//! `tests/system/run rust/MODULE` runs one module.
+//! `make test-system ONLY=MODULE` runs one module.
 
 #![allow(clippy::unwrap_used)] // a panic fails the test
 

@@ -15,7 +15,19 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _exit, _native
 from ._arguments import (
-    Key, Seconds, Value, binary, duration, flag, integer, optional_ttl, several, stored, text, wait_limit, wrong_type,
+    Key,
+    Seconds,
+    Value,
+    binary,
+    duration,
+    flag,
+    integer,
+    optional_ttl,
+    several,
+    stored,
+    text,
+    wait_limit,
+    wrong_type,
 )
 from ._errors import ConditionFailed, Error, LockLost, LockTaken, from_native
 from ._operations import Add, Condition, Delete, Put, Write, all_of
@@ -26,7 +38,14 @@ _C = TypeVar("_C", bound="BaseClient")
 Fields = tuple[Any, ...]
 Path = str | os.PathLike[str]
 
-_REDIS_NAMES = {"set": "put", "incr": "add", "expire": "touch", "mget": "get_many", "pipeline": "batch or txn", "scan_iter": "scan"}
+_REDIS_NAMES = {
+    "set": "put",
+    "incr": "add",
+    "expire": "touch",
+    "mget": "get_many",
+    "pipeline": "batch or txn",
+    "scan_iter": "scan",
+}
 
 
 def _from_environment(ca_file: Path | None, token: str | None) -> tuple[str, Path | None, str | None]:
@@ -41,7 +60,11 @@ def _from_environment(ca_file: Path | None, token: str | None) -> tuple[str, Pat
 
 class BaseClient:
     def __init__(
-        self, url: str | None = None, *, timeout: Seconds = 5, ca_file: Path | None = None,
+        self,
+        url: str | None = None,
+        *,
+        timeout: Seconds = 5,
+        ca_file: Path | None = None,
         token: str | None = None,
     ) -> None:
         if ca_file is not None and not isinstance(ca_file, (str, os.PathLike)):
@@ -94,12 +117,20 @@ class BaseClient:
     def _batch(self, writes: Iterable[Write]) -> _native.Call[list[Fields | _native.Failure]]:
         return self._native.batch([write._native for write in all_of("writes", writes, Write)])
 
-    def _scan(self, keys: tuple[bytes, bytes], limit: int | None, keys_only: bool, reverse: bool, stale: bool) -> _native.Feed:
+    def _scan(
+        self, keys: tuple[bytes, bytes], limit: int | None, keys_only: bool, reverse: bool, stale: bool
+    ) -> _native.Feed:
         flags = (flag("keys_only", keys_only), flag("reverse", reverse), flag("stale", stale))
         return self._native.scan(keys, None if limit is None else integer("limit", limit, 0, 2**63), flags)
 
     def _watch(
-        self, keys: tuple[bytes, bytes], key: Key | None, position: bytes, changes_only: bool, keys_only: bool, touches: bool
+        self,
+        keys: tuple[bytes, bytes],
+        key: Key | None,
+        position: bytes,
+        changes_only: bool,
+        keys_only: bool,
+        touches: bool,
     ) -> _native.Call[tuple[_native.Feed, bytes]]:
         if key is not None:
             if keys != (b"", b""):
@@ -308,7 +339,9 @@ class BaseLock:
         call = self._client._native.lock(self._name, *self._terms)
         # With two users, one could release the lock that the other has acquired after a loss.
         if not self._in_use.acquire(blocking=False):
-            raise RuntimeError("this Lock is in use; use either with or acquire(), and call lock() for each thread or task")
+            raise RuntimeError(
+                "this Lock is in use; use either with or acquire(), and call lock() for each thread or task"
+            )
         return call
 
     def _keep(self, native: _native.Lock) -> None:
@@ -330,7 +363,11 @@ class BaseLock:
     def _end_releasing(self, was_held: bool, error: Error | None) -> None:
         """If the lock was held to the end, the work under it has succeeded. A failed deletion only delays the next holder."""
         if not was_held or isinstance(error, ConditionFailed):
-            cause = "its key has expired, or was deleted or overwritten" if isinstance(error, ConditionFailed) else "no renewal succeeded in time"
+            cause = (
+                "its key has expired, or was deleted or overwritten"
+                if isinstance(error, ConditionFailed)
+                else "no renewal succeeded in time"
+            )
             raise LockLost(f"the lock {self._name.decode(errors='replace')} was lost: {cause}", "LOCK_LOST")
 
 

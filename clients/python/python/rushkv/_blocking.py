@@ -10,9 +10,30 @@ from typing import Any, TypeVar, cast
 
 from . import _exit
 from ._arguments import ANY_ETAG, Key, Seconds, Value, binary, finished, key_range, wait_limit, wrong_type
-from ._base import NOTHING_YET, BaseClient, BaseLiveMap, BaseLock, BaseRecords, BaseRegistration, BaseTransaction, BaseWatch
+from ._base import (
+    NOTHING_YET,
+    BaseClient,
+    BaseLiveMap,
+    BaseLock,
+    BaseRecords,
+    BaseRegistration,
+    BaseTransaction,
+    BaseWatch,
+)
 from ._errors import ConditionFailed, Error, LockLost
-from ._operations import Add, Condition, Delete, Operation, Persist, Put, Touch, Txn, Write, batch_outcomes, txn_scan_limit
+from ._operations import (
+    Add,
+    Condition,
+    Delete,
+    Operation,
+    Persist,
+    Put,
+    Touch,
+    Txn,
+    Write,
+    batch_outcomes,
+    txn_scan_limit,
+)
 from ._values import Event, Outcome, Record, TxnResult, record_or_none
 from ._waiting import block
 
@@ -20,7 +41,11 @@ _T = TypeVar("_T")
 
 
 def connect(
-    url: str | None = None, *, timeout: Seconds = 5, ca_file: str | os.PathLike[str] | None = None, token: str | None = None
+    url: str | None = None,
+    *,
+    timeout: Seconds = 5,
+    ca_file: str | os.PathLike[str] | None = None,
+    token: str | None = None,
 ) -> Client:
     """Return a client. It connects with its first call, and then finds the other nodes.
 
@@ -65,8 +90,15 @@ class Client(BaseClient):
         return self.get(key) is not None
 
     def put(
-        self, key: Key, value: Value, *, ttl: Seconds | None = None, keep_ttl: bool = False,
-        if_absent: bool = False, if_exists: bool = False, if_etag: str = ANY_ETAG,
+        self,
+        key: Key,
+        value: Value,
+        *,
+        ttl: Seconds | None = None,
+        keep_ttl: bool = False,
+        if_absent: bool = False,
+        if_exists: bool = False,
+        if_etag: str = ANY_ETAG,
     ) -> Outcome:
         """Set a key. When this returns, a majority of its replicas have the write on disk.
 
@@ -111,8 +143,15 @@ class Client(BaseClient):
         return batch_outcomes(block(self._batch(writes)))
 
     def scan(
-        self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None, limit: int | None = None,
-        keys_only: bool = False, reverse: bool = False, stale: bool = False,
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        keys_only: bool = False,
+        reverse: bool = False,
+        stale: bool = False,
     ) -> Records:
         """Iterate over the records with a prefix, or from `start` up to but not including `end`, in the order of their keys.
 
@@ -161,8 +200,16 @@ class Client(BaseClient):
         return cast(_T, result)
 
     def watch(
-        self, prefix: Key = "", *, key: Key | None = None, start: Key | None = None, end: Key | None = None,
-        changes_only: bool = False, keys_only: bool = False, touches: bool = False, position: bytes = b"",
+        self,
+        prefix: Key = "",
+        *,
+        key: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        changes_only: bool = False,
+        keys_only: bool = False,
+        touches: bool = False,
+        position: bytes = b"",
     ) -> Watch:
         """Iterate over the present records of a prefix, a key or a range, and then over each change.
 
@@ -334,7 +381,9 @@ class Lock(BaseLock):
     def __enter__(self) -> Lock:
         return self.acquire()
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         try:
             if self._native is not None:
                 self.release()
@@ -359,7 +408,9 @@ class Registration(BaseRegistration):
     def __enter__(self) -> Registration:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         try:
             self.close()
         except Error:
@@ -379,7 +430,9 @@ class Transaction(BaseTransaction):
         """Return the record of a key, or None."""
         return record_or_none(block(self._run.get(binary("key", key))))
 
-    def scan(self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None, limit: int | None = None) -> list[Record]:
+    def scan(
+        self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None, limit: int | None = None
+    ) -> list[Record]:
         """Return the first records of a range. It must be within one tag, such as the prefix `{queue}/`."""
         found = block(self._run.scan(key_range(prefix, start, end), txn_scan_limit(limit)))
         return [Record._make(fields) for fields in found]

@@ -18,7 +18,11 @@ class Error(Exception):
     """
 
     def __init__(
-        self, message: str, reason: str = "INTERNAL", may_have_happened: bool = False, metadata: dict[str, str] | None = None
+        self,
+        message: str,
+        reason: str = "INTERNAL",
+        may_have_happened: bool = False,
+        metadata: dict[str, str] | None = None,
     ) -> None:
         super().__init__(message)
         self.reason = reason

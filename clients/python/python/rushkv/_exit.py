@@ -53,7 +53,11 @@ def _release_after_other_threads() -> None:
         while running := others():
             running[0].join()
         # A daemon thread keeps working under its lock until the very end.
-        calls = [start_release(lease) for lease, (_, thread) in list(held.items()) if not (thread.daemon and thread.is_alive())]
+        calls = [
+            start_release(lease)
+            for lease, (_, thread) in list(held.items())
+            if not (thread.daemon and thread.is_alive())
+        ]
         for call in filter(None, calls):
             with contextlib.suppress(Error):
                 block(call)

@@ -7,7 +7,20 @@ from typing import Any, TypeVar
 
 from . import _native
 from ._arguments import (
-    ANY_ETAG, Key, Seconds, Value, binary, duration, flag, integer, key_range, optional_ttl, several, stored, text, wrong_type,
+    ANY_ETAG,
+    Key,
+    Seconds,
+    Value,
+    binary,
+    duration,
+    flag,
+    integer,
+    key_range,
+    optional_ttl,
+    several,
+    stored,
+    text,
+    wrong_type,
 )
 from ._errors import BatchFailed, Error, from_native
 from ._values import Outcome, Record, TxnResult, record_or_none
@@ -32,7 +45,9 @@ class Write(Operation):
 
     def _set(self, op: _native.Op, if_etag: str) -> None:
         if if_etag is None:
-            raise TypeError("if_etag must be str, not None; to write only if the key does not exist, pass if_absent=True")
+            raise TypeError(
+                "if_etag must be str, not None; to write only if the key does not exist, pass if_absent=True"
+            )
         self._native = op if if_etag is ANY_ETAG else op.if_etag(text("if_etag", if_etag))
 
     def _result(self, fields: Any) -> Outcome:
@@ -45,8 +60,15 @@ class Put(Write):
     __slots__ = ()
 
     def __init__(
-        self, key: Key, value: Value, *, ttl: Seconds | None = None, keep_ttl: bool = False,
-        if_absent: bool = False, if_exists: bool = False, if_etag: str = ANY_ETAG,
+        self,
+        key: Key,
+        value: Value,
+        *,
+        ttl: Seconds | None = None,
+        keep_ttl: bool = False,
+        if_absent: bool = False,
+        if_exists: bool = False,
+        if_etag: str = ANY_ETAG,
     ) -> None:
         if not flag("keep_ttl", keep_ttl):
             op = _native.Op.put(binary("key", key), stored(value), optional_ttl(ttl))
@@ -92,7 +114,9 @@ class Add(Write):
     __slots__ = ()
 
     def __init__(self, key: Key, delta: int = 1, *, ttl: Seconds | None = None) -> None:
-        self._native = _native.Op.add(binary("key", key), integer("delta", delta, -(2**63), 2**63 - 1), optional_ttl(ttl))
+        self._native = _native.Op.add(
+            binary("key", key), integer("delta", delta, -(2**63), 2**63 - 1), optional_ttl(ttl)
+        )
 
 
 class Get(Operation):
@@ -113,11 +137,19 @@ class Scan(Operation):
     __slots__ = ()
 
     def __init__(
-        self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None, limit: int | None = None,
-        keys_only: bool = False, reverse: bool = False,
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        keys_only: bool = False,
+        reverse: bool = False,
     ) -> None:
         keys = key_range(prefix, start, end)
-        self._native = _native.Op.scan(keys, txn_scan_limit(limit), flag("keys_only", keys_only), flag("reverse", reverse))
+        self._native = _native.Op.scan(
+            keys, txn_scan_limit(limit), flag("keys_only", keys_only), flag("reverse", reverse)
+        )
 
     def _result(self, fields: Any) -> list[Record]:
         return [Record._make(record) for record in fields]
@@ -173,7 +205,9 @@ def all_of(name: str, given: Iterable[_T], kind: type) -> list[_T]:
 
 
 def batch_outcomes(returned: list[tuple[Any, ...] | _native.Failure]) -> list[Outcome]:
-    results = [from_native(result) if isinstance(result, _native.Failure) else Outcome._make(result) for result in returned]
+    results = [
+        from_native(result) if isinstance(result, _native.Failure) else Outcome._make(result) for result in returned
+    ]
     errors = [result for result in results if isinstance(result, Error)]
     if errors:
         may_have_happened = len(errors) < len(results) or any(error.may_have_happened for error in errors)

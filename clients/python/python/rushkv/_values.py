@@ -84,7 +84,9 @@ class TxnResult:
                 writes, and more than 1 KiB of results.
         """
         if self._results is None:
-            raise OutcomeUnknown("the transaction has run, but its results were lost; read the keys", "OUTCOME_UNKNOWN", True)
+            raise OutcomeUnknown(
+                "the transaction has run, but its results were lost; read the keys", "OUTCOME_UNKNOWN", True
+            )
         return self._results
 
 

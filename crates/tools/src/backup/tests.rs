@@ -1,5 +1,5 @@
 //! Tests the order of changes and points, and what happens to damaged targets. `tests/processes/backup.rs` and
-//! `tests/system/python/backup.py` use real clusters.
+//! `tests/system/python/test_backup.py` use real clusters.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,0 +1,77 @@
+"""A proxy between clients and a node, which delays or loses responses, and refuses connections."""
+
+import contextlib
+import socket
+import threading
+import time
+
+from .commands import free_port
+
+
+class Proxy:
+    """Forwards TCP connections to a port."""
+
+    def __init__(self, target):
+        self.port, self.target = free_port(), target
+        self.loses_responses = self.refuses = False
+        self.delay, self.starts_loss = 0, lambda: False
+        self.sockets = []
+        self.listener = socket.create_server(("127.0.0.1", self.port))
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def accept(self):
+        while self.listener.fileno() >= 0:
+            with contextlib.suppress(OSError):
+                client, _ = self.listener.accept()
+                self.sockets.append(client)
+                if self.refuses:
+                    client.close()
+                    continue
+                server = socket.create_connection(("127.0.0.1", self.target))
+                self.sockets.append(server)
+                for source, sink in ((client, server), (server, client)):
+                    sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                    threading.Thread(target=self.copy, args=(source, sink, source is server), daemon=True).start()
+
+    def copy(self, source, sink, is_response):
+        with contextlib.suppress(OSError):
+            while data := source.recv(65536):
+                if is_response:
+                    time.sleep(self.delay)
+                    if self.loses_responses or self.starts_loss():
+                        self.loses_responses = True
+                        continue
+                sink.sendall(data)
+        with contextlib.suppress(OSError):
+            sink.shutdown(socket.SHUT_RDWR)
+
+    def disconnect(self):
+        sockets, self.sockets = self.sockets, []
+        for each in sockets:
+            with contextlib.suppress(OSError):
+                each.shutdown(socket.SHUT_RDWR)
+
+    @contextlib.contextmanager
+    def losing_responses(self, after=lambda: True):
+        """Lose all responses from the first one at which `after` returns true. Requests on open connections still arrive."""
+        self.starts_loss = after
+        try:
+            yield
+        finally:
+            self.starts_loss = lambda: False
+            self.disconnect()
+            self.loses_responses = False
+
+    @contextlib.contextmanager
+    def outage(self):
+        self.refuses = True
+        self.disconnect()
+        try:
+            yield
+        finally:
+            self.refuses = False
+
+    def close(self):
+        self.listener.shutdown(socket.SHUT_RDWR)
+        self.listener.close()
+        self.disconnect()

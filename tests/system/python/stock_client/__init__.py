@@ -1,0 +1,1 @@
+"""Uses both APIs with the stock gRPC client for Python, and with code that is generated from proto/."""

@@ -1,0 +1,101 @@
+"""Runs three nodes under load in cgroups with 512 MiB of memory each. The kernel must not kill any of them."""
+
+import contextlib
+import json
+import os
+import pathlib
+import shlex
+import tempfile
+import time
+
+import pytest
+
+from harness import Cluster, binary, memory_mib, poll, run
+
+LIMIT_MIB = 512
+
+# Each workload runs for this long. The first three together store more data than fits into the memory of a node.
+SECONDS = 15
+LOADS = {
+    "puts of 4 KiB": ["put", "--clients", "128", "--value-size", "4k", "--keys", "50000", "--keep"],
+    "batches": ["batch", "--clients", "64", "--keys", "500000", "--keep"],
+    "large values": ["put", "--clients", "32", "--value-size", "512k", "--keys", "200", "--keep"],
+    "puts and gets": ["mixed", "--clients", "256", "--keys", "20000"],
+    "scans": ["scan", "--clients", "16", "--keys", "20000"],
+}
+
+
+@pytest.fixture
+def program(as_root):
+    """Create a script that runs the server in a new cgroup with limited memory, and return its path."""
+    server, limit = shlex.quote(str(binary("rushkv"))), LIMIT_MIB << 20
+    lines = pathlib.Path("/proc/self/cgroup").read_text(encoding="utf-8").splitlines()
+    fields = [line.split(":", 2) for line in lines]
+    own = next((path for _, controllers, path in fields if "memory" in controllers.split(",")), None)
+    with contextlib.ExitStack() as stack:
+        scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="rushkv-memory-", dir="/var/tmp"))
+        if own is None:
+            # Version 2 of cgroups: only systemd may create them.
+            start = f'exec systemd-run --quiet --scope -p MemoryMax={limit} -p MemorySwapMax=0 {server} "$@"'
+        else:
+            # Version 1: create them below the cgroup of this process, so that its own limits still apply.
+            groups = pathlib.Path(f"/sys/fs/cgroup/memory{own}", f"rushkv-memory-{os.getpid()}")
+            groups.mkdir()
+            stack.callback(remove, groups)
+            start = (
+                f"cd {shlex.quote(str(groups))}\nmkdir $$\necho {limit} > $$/memory.limit_in_bytes\n"
+                f'echo $$ > $$/cgroup.procs\ncd - > /dev/null\nexec {server} "$@"'
+            )
+        script = pathlib.Path(scratch, "rushkv")
+        script.write_text(f"#!/bin/sh\nset -e\n{start}\n", encoding="utf-8")
+        script.chmod(0o755)
+        yield script
+
+
+def remove(groups):
+    """Remove the cgroups. A cgroup can only be removed after its last process has ended completely."""
+
+    def removed():
+        for group in [*(path for path in groups.iterdir() if path.is_dir()), groups]:
+            try:
+                group.rmdir()
+            except OSError:
+                return False
+        return True
+
+    poll("the cgroups are removed", removed, 30)
+
+
+def load(nodes, name, words):
+    """Run a workload. Check that no call was rejected, and that all nodes are ready and have not restarted."""
+    servers = ",".join(node.address for node in nodes)
+    argv = [binary("rushkv-cli"), "--server", servers, "-o", "json", "bench", *words]
+    done = run([*argv, "--duration", f"{SECONDS}s", "--prefix", f"{name}/"], timeout=SECONDS + 240)
+    for node in nodes:
+        code = node.process.poll()
+        assert code is None, f"a node ended with {code}:\n{node.log()}"
+        node.await_ready()
+    errors = json.loads(done.stdout)["errors"]
+    print(
+        f"resident / highest, MiB: {', '.join('%d / %d' % memory_mib(node.process) for node in nodes)}; errors: {errors}"
+    )
+    # On a busy machine, a group can elect another leader while writes are in flight. The client retries all other calls
+    # until their deadlines, so any other error means that the nodes have too little memory for this load.
+    assert not set(errors) - {"OUTCOME_UNKNOWN"}, f"calls failed: {errors}"
+
+
+def test_a_node_uses_half_of_the_limit_of_its_cgroup_by_default(program):
+    printed = run([program, "-id=test", "--print-config"]).stdout
+    line = next(line for line in printed.splitlines() if line.startswith("memory = "))
+    assert f"resolves to {LIMIT_MIB // 2}MiB" in line
+
+
+def test_three_nodes_serve_each_load(subtests, program):
+    with Cluster(3, program=program) as cluster:
+        for name, words in LOADS.items():
+            with subtests.test(name):
+                load(cluster.nodes, name, words)
+        with subtests.test("two nodes keep serving while the third one is down"):
+            cluster.nodes[2].kill()
+            time.sleep(3)
+            load(cluster.nodes[:2], "failure", ["put", "--clients", "256"])
