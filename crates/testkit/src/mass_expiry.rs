@@ -13,7 +13,7 @@ use tokio::time::{sleep, sleep_until};
 
 use crate::cluster::{Cluster, WAIT_MAX};
 use crate::process::Daemon;
-use crate::time_limits::scaled;
+use crate::time_limits::{checks_latency, scaled};
 
 /// Size of each value, which is typical for a session.
 const VALUE_BYTES: usize = 100;
@@ -74,7 +74,9 @@ pub async fn expire_together(keys: usize, nodes: usize) {
     println!("{keys} keys were removed within {removed:?}");
     for ((call, before), after) in ["puts", "gets"].into_iter().zip(before).zip(after) {
         println!("p99 of {call}: {before:?} before, {after:?} during the removal");
-        assert!(after <= scaled(before * SLOWER_MAX), "p99 of {call}: {before:?} before, then {after:?}");
+        if checks_latency() {
+            assert!(after <= before * SLOWER_MAX, "p99 of {call}: {before:?} before, then {after:?}");
+        }
     }
 }
 

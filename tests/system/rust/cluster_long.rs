@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rushkv_testkit::failover::{PauseLimits, kill_all_nodes, kill_one_at_a_time, rolling_restart};
 use rushkv_testkit::mass_expiry;
-use rushkv_testkit::time_limits::scaled;
+use rushkv_testkit::time_limits::{checks_latency, scaled};
 
 /// Limits on how long writes take to resume in every partition that the killed node led.
 const KILL_LIMITS: PauseLimits =
@@ -20,6 +20,14 @@ const STOP_LIMITS: PauseLimits =
 
 fn scaled_limits(limits: PauseLimits) -> PauseLimits {
     PauseLimits { median: scaled(limits.median), worst: scaled(limits.worst) }
+}
+
+/// A planned stop must never be worse than a kill.
+fn stop_limits() -> PauseLimits {
+    match checks_latency() {
+        true => STOP_LIMITS,
+        false => scaled_limits(KILL_LIMITS),
+    }
 }
 
 fn times(variable: &str, default: usize) -> usize {
@@ -38,12 +46,12 @@ async fn a_node_is_killed_under_load_on_sled() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn planned_stop_barely_delays_writes_on_fjall() {
-    rolling_restart("fjall", times("RUSHKV_LONG_STOPS", 30), scaled_limits(STOP_LIMITS)).await;
+    rolling_restart("fjall", times("RUSHKV_LONG_STOPS", 30), stop_limits()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn planned_stop_barely_delays_writes_on_sled() {
-    rolling_restart("sled", times("RUSHKV_LONG_STOPS", 30), scaled_limits(STOP_LIMITS)).await;
+    rolling_restart("sled", times("RUSHKV_LONG_STOPS", 30), stop_limits()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,7 +64,7 @@ async fn all_nodes_are_killed_simultaneously_on_sled() {
     kill_all_nodes("sled", times("RUSHKV_LONG_ALL_KILLS", 20)).await;
 }
 
-/// Compares latencies, so run it alone, and with an optimised build (`RUSHKV_PROGRAM`). With more than one node,
+/// Needs an optimised build (`RUSHKV_PROGRAM`). With more than one node,
 /// the machine needs two cores for each. Otherwise, calls wait for the removals on all nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_million_keys_expire_in_the_same_second() {
