@@ -107,6 +107,7 @@ test-slow: ## run the slow tests, or those whose names contain ONLY
 	@CARGO=$(CARGO) tests/run --tests -- --test-threads=$(THREADS) $(or $(ONLY),slow::)
 
 test-all: ## run the quick and the slow tests: all that need only the toolchain
+	@CARGO=$(CARGO) tests/run --test generated
 	@CARGO=$(CARGO) tests/run -- --quiet --test-threads=$(THREADS)
 
 test-clients: ## build and test the client libraries (needs Python and Go); QUICK=1 leaves out the long tests

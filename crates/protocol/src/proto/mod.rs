@@ -17,3 +17,7 @@ pub mod v1 {
     include!("rushkv.v1.rs");
     include!("writes.rs");
 }
+
+/// The files in `proto/` as an encoded `FileDescriptorSet`, for server reflection and grpcurl.
+#[cfg(feature = "server")]
+pub static DESCRIPTORS: &[u8] = include_bytes!("descriptors.pb");
