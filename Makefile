@@ -7,6 +7,8 @@ CARGO ?= cargo
 # release: optimised, like the programs of the packages. dev: unoptimised, builds fastest.
 RUN_MODE := $(or $(MODE),dev)
 MODE     ?= release
+# Features of development builds. With "jemalloc", they have the allocator of the packages.
+RUSHKV_FEATURES ?=
 # Number of tests that run side by side.
 THREADS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 # Keeps tools that are built from source, and the Debian root of the system tests, outside the clone.
@@ -31,8 +33,8 @@ BUILT     = $(TARGET)/$(if $(filter dev,$(MODE)),debug,$(MODE))
 
 # Cargo enables the features that tests need only if it also builds a test or an example. With the small example, a
 # development build is the same as that of `make test`, which then reuses it.
-BUILD_dev     = $(CARGO) build --locked --workspace --example quickstart $(addprefix --bin ,$(1))
-BUILD_release = $(CARGO) build --locked --release --package rushkv --package rushkv-tools --features rushkv-tools/s3 $(addprefix --bin ,$(1))
+BUILD_dev     = $(CARGO) build --locked --workspace --features "$(RUSHKV_FEATURES)" --example quickstart $(addprefix --bin ,$(1))
+BUILD_release = $(CARGO) build --locked --release --package rushkv --package rushkv-tools --features jemalloc,s3 $(addprefix --bin ,$(1))
 BUILD         = $(or $(call BUILD_$(MODE),$(1)),$(error MODE is "$(MODE)"; use release or dev))
 
 FUZZ_TARGET := $(abspath $(TARGET))/fuzz

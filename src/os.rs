@@ -3,7 +3,7 @@
 use std::os::unix::net::SocketAddr;
 
 /// Whether the daemon's allocator is jemalloc.
-pub const HAS_JEMALLOC: bool = cfg!(target_os = "linux");
+pub const HAS_JEMALLOC: bool = cfg!(all(feature = "jemalloc", target_os = "linux"));
 
 /// The limit on open files if there is no hard limit. macOS then refuses a higher one, and Linux always has a hard limit.
 pub const OPEN_FILES_MAX: u64 = 10_240;

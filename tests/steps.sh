@@ -6,6 +6,8 @@
 
 export CACHE="${CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/rushkv}"
 export CARGO_TERM_COLOR=never
+# Test with the allocator of the packages.
+export RUSHKV_FEATURES=jemalloc
 
 # The files of the steps that have passed, without their extensions.
 passed_steps=()

@@ -141,7 +141,7 @@ fn daemon_reports_readiness_and_stops_on_request() {
 
 /// jemalloc silently uses its defaults if it does not find the symbol with the settings.
 #[test]
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "jemalloc", target_os = "linux"))]
 fn the_allocator_uses_the_settings_of_the_program() {
     let mut daemon = Daemon::start(&[]);
     daemon.wait_for_notification(0, "READY=1");
@@ -156,7 +156,7 @@ fn the_allocator_uses_the_settings_of_the_program() {
 
 /// jemalloc reads its settings only when the program starts, so the daemon restarts itself to change them.
 #[test]
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "jemalloc", target_os = "linux"))]
 fn nodes_with_little_memory_change_the_settings_of_the_allocator() {
     for (memory, is_changed) in [("memory=128MiB", true), ("memory=256MiB", false)] {
         let mut daemon = Daemon::start(&["--set", memory]);

@@ -24,8 +24,8 @@ CHART = f"rushkv-{VERSION}.tgz"
 LICENCES = f"rushkv-{VERSION}-licenses.txt"
 # Each bill of materials, with the flags that select its crate.
 BILLS = {
-    f"rushkv-{VERSION}.cdx.json": ["--package=rushkv"],
-    f"rushkv-tools-{VERSION}.cdx.json": ["--package=rushkv-tools", "--features=s3"],
+    f"rushkv-{VERSION}.cdx.json": ["--package=rushkv", "--features=jemalloc"],
+    f"rushkv-tools-{VERSION}.cdx.json": ["--package=rushkv-tools", "--features=jemalloc,s3"],
 }
 FILES = {f"{TARBALL}.tar.gz", f"rushkv-{VERSION}-debug-symbols.tar.gz", DEB, RPM, WHEEL, CHART, LICENCES, *BILLS}
 

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 /// `backup run` lasts for months. With glibc's allocator, its memory grew with each of the first full backups.
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "jemalloc", target_os = "linux"))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
