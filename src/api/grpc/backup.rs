@@ -1,4 +1,4 @@
-//! The `rushkv.v1.Backup` service. A thin adapter for [`Node`].
+//! The `rushkv.v1.Backup` service. A thin adapter for the node.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use tonic::{Request, Status};
 
 use super::kv::respond as respond_routed;
 use super::users::{rules, token_hash};
-use super::{RpcResult, respond};
+use super::{NodeService, RpcResult, respond};
 use crate::access::Action;
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
@@ -18,19 +18,13 @@ use crate::limits::{KEY_BYTES_MAX, check_size};
 use crate::meta::{
     Actor, BackupCommand, Command, Finding, Restore, Setting, Settings, Token, User, VerifiedPoint,
 };
-use crate::node::Node;
 use crate::proto::v1;
 use crate::proto::v1::backup_server::Backup;
 use crate::proto::v1::report_backup_request::Finding as WireFinding;
 use crate::types::PartitionId;
 
-#[derive(Debug)]
-pub(in crate::api) struct Service {
-    pub node: Arc<Node>,
-}
-
 #[tonic::async_trait]
-impl Backup for Service {
+impl Backup for NodeService {
     async fn take_cut(&self, request: Request<v1::TakeCutRequest>) -> RpcResult<v1::Cut> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
         let cut = limit.read(async {
@@ -170,7 +164,7 @@ impl Backup for Service {
     }
 }
 
-impl Service {
+impl NodeService {
     fn check_restoring(&self, partition: PartitionId) -> Result<()> {
         let state = self.node.view.metadata()?;
         if state.backups.restore.is_none() {

@@ -1,24 +1,16 @@
-//! The `rushkv.v1.Maintenance` service: maintenance of data and nodes. A thin adapter for [`Node`].
-
-use std::sync::Arc;
+//! The `rushkv.v1.Maintenance` service: maintenance of data and nodes. A thin adapter for the node.
 
 use tonic::Request;
 
-use super::{RpcResult, respond};
+use super::{NodeService, RpcResult, respond};
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
-use crate::node::Node;
 use crate::proto::v1;
 use crate::proto::v1::maintenance_server::Maintenance;
 use crate::types::PartitionId;
 
-#[derive(Debug)]
-pub(in crate::api) struct Service {
-    pub node: Arc<Node>,
-}
-
 #[tonic::async_trait]
-impl Maintenance for Service {
+impl Maintenance for NodeService {
     async fn check_consistency(
         &self,
         request: Request<v1::CheckConsistencyRequest>,

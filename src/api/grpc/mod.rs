@@ -13,7 +13,19 @@ pub(super) mod services;
 pub(super) mod streaming;
 mod users;
 
+use std::sync::Arc;
+
 use crate::error::{Result, to_status};
+use crate::metrics;
+use crate::node::Node;
+
+/// Implements the services that need a real node. They share one type, because the compiler proves for each such type
+/// that a node is `Sync`, which takes seconds.
+#[derive(Debug, Clone)]
+struct NodeService {
+    node: Arc<Node>,
+    metrics: Arc<metrics::Grpc>,
+}
 
 type RpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
 

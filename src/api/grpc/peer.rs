@@ -1,33 +1,23 @@
-//! The `rushkv.v1.Peer` service: calls between nodes. A thin adapter for [`Node`].
-
-use std::sync::Arc;
+//! The `rushkv.v1.Peer` service: calls between nodes. A thin adapter for the node.
 
 use tonic::{Code, Request, Response, Streaming};
 
 use super::pipeline::{BufferedResponse, Calls, Pipeline, Started};
-use super::{RpcResult, respond};
+use super::{NodeService, RpcResult, respond};
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::error::{Error, Reason, Result};
 use crate::limits::CALL_BYTES;
-use crate::metrics;
-use crate::node::Node;
 use crate::peer::reply::to_reply;
 use crate::proto::v1;
 use crate::proto::v1::peer_server::Peer;
-
-#[derive(Debug, Clone)]
-pub(in crate::api) struct Service {
-    pub node: Arc<Node>,
-    pub metrics: Arc<metrics::Grpc>,
-}
 
 fn missing(what: &str) -> Error {
     Error::new(Reason::InvalidArgument, format!("the request has no {what}"))
 }
 
 #[tonic::async_trait]
-impl Peer for Service {
+impl Peer for NodeService {
     async fn hello(&self, request: Request<v1::HelloRequest>) -> RpcResult<v1::HelloResponse> {
         Ok(Response::new(self.node.membership.peer_hello(request.into_inner()).await))
     }
@@ -95,7 +85,7 @@ impl Peer for Service {
 #[derive(Debug, Clone, Copy)]
 pub(in crate::api) struct FailedWith(pub Code);
 
-impl Calls for Service {
+impl Calls for NodeService {
     type Request = v1::PeerCall;
     type Response = v1::PeerReply;
     const IS_FORWARDED: bool = true;

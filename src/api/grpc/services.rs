@@ -13,7 +13,7 @@ use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service as _};
 use tonic::{Code, Status};
 
-use super::{backup, cluster, health, kv, legacy, maintenance, peer, users};
+use super::{NodeService, cluster, health, kv, legacy};
 use crate::access::{Method, Pool};
 use crate::api::ControlPlane;
 use crate::api::admission::origin::Origin;
@@ -62,15 +62,14 @@ impl Services {
         let mut services: Vec<(&'static str, Handler)> = Vec::new();
         let transport = node.transport.server(node.replicas.clone());
         services.push(("rushkv.v1.Transport", handler!(transport)));
-        let maintenance = MaintenanceServer::new(maintenance::Service { node: node.clone() })
-            .max_decoding_message_size(max);
+        let service = NodeService { node: node.clone(), metrics };
+        let maintenance = MaintenanceServer::new(service.clone()).max_decoding_message_size(max);
         services.push(("rushkv.v1.Maintenance", handler!(maintenance)));
-        let users = UsersServer::new(users::Service { node: node.clone() }).max_decoding_message_size(max);
+        let users = UsersServer::new(service.clone()).max_decoding_message_size(max);
         services.push(("rushkv.v1.Users", handler!(users)));
-        let backup = BackupServer::new(backup::Service { node: node.clone() }).max_decoding_message_size(max);
+        let backup = BackupServer::new(service.clone()).max_decoding_message_size(max);
         services.push(("rushkv.v1.Backup", handler!(backup)));
-        let peers =
-            PeerServer::new(peer::Service { node: node.clone(), metrics }).max_decoding_message_size(max);
+        let peers = PeerServer::new(service).max_decoding_message_size(max);
         let peers = handler!(peers);
         let checked_peers = move |request: Request<Body>| {
             let number = request.headers().get(crate::transport::NODE).map(|value| value.to_str());

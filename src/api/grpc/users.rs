@@ -1,4 +1,4 @@
-//! The `rushkv.v1.Users` service: users, their tokens and rules, and the audit log. A thin adapter for [`Node`].
+//! The `rushkv.v1.Users` service: users, their tokens and rules, and the audit log. A thin adapter for the node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use rushkv_protocol::token::TokenHash;
 use tonic::Request;
 
-use super::{RpcResult, respond};
+use super::{NodeService, RpcResult, respond};
 use crate::access::{Rule, Rules};
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
@@ -15,17 +15,11 @@ use crate::api::wire::invalid;
 use crate::error::{Error, Reason, Result, excerpt, to_status};
 use crate::limits::{RULES_BYTES_MAX, RULES_PER_USER_MAX, TOKENS_PER_USER_MAX, check_size};
 use crate::meta::{AuditEntry, Token, User, UserChange};
-use crate::node::Node;
 use crate::proto::v1;
 use crate::proto::v1::users_server::Users;
 use crate::runtime::unix_ms;
 
-#[derive(Debug)]
-pub(in crate::api) struct Service {
-    pub node: Arc<Node>,
-}
-
-impl Service {
+impl NodeService {
     /// Changes a user. `convert` returns the name of the user and the change.
     async fn change<T>(
         &self,
@@ -48,7 +42,7 @@ impl Service {
 }
 
 #[tonic::async_trait]
-impl Users for Service {
+impl Users for NodeService {
     async fn list_users(&self, _: Request<v1::ListUsersRequest>) -> RpcResult<v1::ListUsersResponse> {
         let users = self.node.view.metadata().map(|state| state.users.by_name.values().map(user).collect());
         respond(users.map(|users| v1::ListUsersResponse { users }))
