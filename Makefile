@@ -33,7 +33,7 @@ BUILT     = $(TARGET)/$(if $(filter dev,$(MODE)),debug,$(MODE))
 
 # Cargo enables the features that tests need only if it also builds a test or an example. With the small example, a
 # development build is the same as that of `make test`, which then reuses it.
-BUILD_dev     = $(CARGO) build --locked --workspace --features "$(RUSHKV_FEATURES)" --example quickstart $(addprefix --bin ,$(1))
+BUILD_dev     = $(CARGO) build --locked --features "$(RUSHKV_FEATURES)" --example quickstart $(addprefix --bin ,$(1))
 BUILD_release = $(CARGO) build --locked --release --package rushkv --package rushkv-tools --features jemalloc,s3 $(addprefix --bin ,$(1))
 BUILD         = $(or $(call BUILD_$(MODE),$(1)),$(error MODE is "$(MODE)"; use release or dev))
 
@@ -95,7 +95,7 @@ proto: ## write proto/rushkv.pb, a descriptor set for grpcurl -protoset
 
 generate: ## update the generated gRPC code and reference pages
 	$(CARGO) run --locked --quiet --package rushkv-codegen
-	RUSHKV_GENERATE=1 $(CARGO) test --workspace --locked --quiet --lib reference
+	RUSHKV_GENERATE=1 $(CARGO) test --locked --quiet --lib reference
 
 generate-go: ## update the stubs of the Go library (needs Go)
 	clients/go/with-go go -C clients/go/tests run ./generate
@@ -109,7 +109,7 @@ test-slow: ## run the slow tests, or those whose names contain ONLY
 	@CARGO=$(CARGO) tests/run --tests -- --test-threads=$(THREADS) $(or $(ONLY),slow::)
 
 test-all: ## run the quick and the slow tests: all that need only the toolchain
-	@CARGO=$(CARGO) tests/run --test generated
+	$(CARGO) test --locked --quiet --package rushkv-codegen
 	@CARGO=$(CARGO) tests/run -- --quiet --test-threads=$(THREADS)
 
 test-clients: ## build and test the client libraries (needs Python and Go); QUICK=1 leaves out the long tests
@@ -169,7 +169,7 @@ SERVER_CRATES := rushkv rushkv-base rushkv-storage rushkv-raft rushkv-state
 torture: THREADS := $(shell echo $$(($(THREADS) < 4 ? 1 : 2)))
 torture: ## inject random faults under a checked load for MINUTES (10) per engine (as root, after make test-deps)
 	RUSHKV_COMMIT=$$(git rev-parse --short HEAD) RUSHKV_TORTURE_MINUTES=$(or $(MINUTES),10) RUSHKV_LEDGER=$(LEDGER) \
-		RUSHKV_LOOP_SPEEDUP=1 $(CARGO) test $(SERVER_CRATES:%=--config profile.dev.package.%.opt-level=1) --workspace --locked \
+		RUSHKV_LOOP_SPEEDUP=1 $(CARGO) test $(SERVER_CRATES:%=--config profile.dev.package.%.opt-level=1) --locked \
 		--test system --test programs -- --nocapture --test-threads=$(THREADS) torture::responses_are_correct_under_faults; \
 		code=$$?; tests/ledger_summary.py; exit $$code
 

@@ -27,7 +27,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/toolchain
       - run: make build MODE=dev
-      - run: cargo test --workspace --locked --no-run
+      - run: cargo test --locked --no-run
       - run: python3 -m venv venv && venv/bin/pip install ./clients/python
       - name: Use a cluster
         run: |

@@ -23,7 +23,7 @@ def next_daemon(scratch):
     if b"RUSHKV_CRASH_AT" not in daemon.read_bytes():
         target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", REPO / "target"))
         # As in the Makefile, the example makes cargo enable the test hooks.
-        build = ["build", "--locked", "--workspace", "--example", "quickstart", "--bin", "rushkv"]
+        build = ["build", "--locked", "--example", "quickstart", "--bin", "rushkv"]
         build += ["--features", os.environ.get("RUSHKV_FEATURES", "")]
         run([os.environ.get("CARGO", "cargo"), *build], timeout=BUILD_SECONDS, cwd=REPO)
         daemon = target / "debug/rushkv"

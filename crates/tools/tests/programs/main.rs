@@ -1,5 +1,5 @@
-//! Tests the two programs as processes. This package needs at least one such integration test. Otherwise, `cargo test
-//! --workspace` would not build the programs, and the server's tests could not run them.
+//! Tests the two programs as processes. This package needs at least one such integration test. Otherwise, `cargo
+//! test` would not build the programs, and the server's tests could not run them.
 
 mod signals_and_pipes;
 
