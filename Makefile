@@ -100,8 +100,8 @@ generate: ## update the generated gRPC code and reference pages
 generate-go: ## update the stubs of the Go library (needs Go)
 	clients/go/with-go go -C clients/go/tests run ./generate
 
-# Many quick tests mostly wait, so one more than there are cores can run.
-test: THREADS := $(shell echo $$(($(THREADS) + 1)))
+# Many quick tests mostly wait, so two more than there are cores can run.
+test: THREADS := $(shell echo $$(($(THREADS) + 2)))
 test: ## run the quick tests: all that are not in a module named slow
 	@CARGO=$(CARGO) tests/run -- --quiet --test-threads=$(THREADS) --skip slow::
 
@@ -179,8 +179,8 @@ ledger: ## print the results of all runs of make torture
 simulate: ## run SEEDS (500) simulated clusters per scenario, starting with seed FROM (1)
 	RUSHKV_SIM_SEEDS=$(or $(SEEDS),500) RUSHKV_SIM_FROM=$(or $(FROM),1) \
 		$(CARGO) test --package rushkv --locked --profile simulate --lib -- --nocapture \
-		simulation::tests::seeds simulation::tests::healing_seeds simulation::tests::watch_seeds split_seeds zone_seeds \
-		simulation::tests::transaction_seeds forgetting_seeds
+		simulation::tests::seeds slow::healing_seeds slow::watch_seeds split_seeds zone_seeds \
+		slow::transaction_seeds forgetting_seeds
 
 # Coverage needs compiler flags that a stable compiler accepts only with RUSTC_BOOTSTRAP. Sanitizers are disabled,
 # because the crate has no unsafe code and runs three times as fast without them.

@@ -115,20 +115,24 @@ mod tests {
         assert!(invalid.is_empty(), "{invalid}");
     }
 
-    #[test]
-    fn mutated_seeds_dont_panic() {
-        for target in TARGETS {
-            let seeds = (target.seeds)();
-            let started = Instant::now();
-            let mut rng = Rng(Random(1));
-            let mutations = (0..MUTATIONS).map(|_| mutate(&seeds, &mut rng));
-            for input in [Vec::new()].into_iter().chain(mutations) {
-                // The original panic message contains the location; this one adds the input.
-                if catch_unwind(AssertUnwindSafe(|| (target.run)(&input))).is_err() {
-                    panic!("{}: b\"{}\"", target.name, input.escape_ascii());
-                }
-                if started.elapsed() > TIME_MAX {
-                    break;
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn mutated_seeds_dont_panic() {
+            for target in TARGETS {
+                let seeds = (target.seeds)();
+                let started = Instant::now();
+                let mut rng = Rng(Random(1));
+                let mutations = (0..MUTATIONS).map(|_| mutate(&seeds, &mut rng));
+                for input in [Vec::new()].into_iter().chain(mutations) {
+                    // The original panic message contains the location; this one adds the input.
+                    if catch_unwind(AssertUnwindSafe(|| (target.run)(&input))).is_err() {
+                        panic!("{}: b\"{}\"", target.name, input.escape_ascii());
+                    }
+                    if started.elapsed() > TIME_MAX {
+                        break;
+                    }
                 }
             }
         }

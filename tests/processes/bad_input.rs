@@ -155,30 +155,34 @@ async fn data_directory_of_another_node_is_rejected() {
     verify_records(&mut daemon).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn garbage_on_the_port_is_harmless() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut daemon = Daemon::new(&dir.path().join("data"), "fjall");
-    daemon.start();
-    daemon.wait_until_serving().await;
-    for garbage in [
-        &b"GET / NONSENSE\r\n\r\n"[..],
-        &[0; 4096],
-        &[0xFF; 100_000],
-        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xFF",
-    ] {
-        let mut stream = TcpStream::connect(("127.0.0.1", daemon.port)).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        // Ignore errors, because the server may close the connection before it has read everything.
-        let _ = stream.write_all(garbage);
-        let mut answer = Vec::new();
-        let _ = stream.take(1 << 20).read_to_end(&mut answer);
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn garbage_on_the_port_is_harmless() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut daemon = Daemon::new(&dir.path().join("data"), "fjall");
+        daemon.start();
+        daemon.wait_until_serving().await;
+        for garbage in [
+            &b"GET / NONSENSE\r\n\r\n"[..],
+            &[0; 4096],
+            &[0xFF; 100_000],
+            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xFF",
+        ] {
+            let mut stream = TcpStream::connect(("127.0.0.1", daemon.port)).unwrap();
+            stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+            // Ignore errors, because the server may close the connection before it has read everything.
+            let _ = stream.write_all(garbage);
+            let mut answer = Vec::new();
+            let _ = stream.take(1 << 20).read_to_end(&mut answer);
+        }
+        let mut client = KvClient::new(daemon.channel());
+        let long = PutRequest { key: vec![b'k'; 4097].into(), value: "v".into(), ..Default::default() };
+        let error = from_status(&client.put(long).await.unwrap_err(), Happened::Unknown);
+        assert_eq!((error.reason, error.happened()), (Reason::TooLarge, Happened::No));
+        assert!(error.message.contains("4096"), "{error}");
+        assert_eq!(daemon.stop(), Some(0), "{}", daemon.log());
+        assert!(!daemon.log().contains("panicked"), "{}", daemon.log());
     }
-    let mut client = KvClient::new(daemon.channel());
-    let long = PutRequest { key: vec![b'k'; 4097].into(), value: "v".into(), ..Default::default() };
-    let error = from_status(&client.put(long).await.unwrap_err(), Happened::Unknown);
-    assert_eq!((error.reason, error.happened()), (Reason::TooLarge, Happened::No));
-    assert!(error.message.contains("4096"), "{error}");
-    assert_eq!(daemon.stop(), Some(0), "{}", daemon.log());
-    assert!(!daemon.log().contains("panicked"), "{}", daemon.log());
 }

@@ -153,39 +153,6 @@ fn closed_output_is_no_error() {
 }
 
 #[test]
-fn killed_import_can_be_resumed() {
-    let node = Node::start();
-    let count = 60_000;
-    let lines: String = (0..count).map(|n| format!("{{\"key\":\"k{n:06}\",\"value\":\"v{n}\"}}\n")).collect();
-    let input = node.dir().join("in.jsonl");
-    std::fs::write(&input, &lines).unwrap();
-    let input = input.to_str().unwrap();
-    let note = node.dir().join("in.jsonl.progress");
-
-    let words = ["import", input, "--batch-keys", "20", "--in-flight", "2"];
-    let mut import = cli_command(&node, &words).stderr(Stdio::null()).spawn().unwrap();
-    let since = Instant::now();
-    while !note.exists() && import.try_wait().unwrap().is_none() {
-        assert!(since.elapsed() < Duration::from_secs(60), "no progress file was written");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    let is_running = import.try_wait().unwrap().is_none();
-    import.kill().unwrap();
-    import.wait().unwrap();
-    let (exit, _, err) = parts(cli(&node, &["import", input, "--resume"]));
-    assert_eq!(exit, 0, "{err}");
-    if is_running {
-        assert!(err.contains("resuming after line "), "{err}");
-    }
-
-    let output = node.dir().join("out.jsonl");
-    ok(cli(&node, &["export", output.to_str().unwrap()]));
-    let exported = std::fs::read_to_string(&output).unwrap();
-    let records: String = exported.split_inclusive('\n').filter(|it| !it.contains("rushkv_export")).collect();
-    assert!(records == lines, "{} of {count} lines were exported", records.lines().count());
-}
-
-#[test]
 fn bench_runs_against_a_node() {
     let node = Node::start();
     let words = ["bench", "mixed", "--clients", "8", "--keys", "500", "-d", "1s", "-o", "json"];
@@ -356,6 +323,41 @@ mod slow {
         node.restart();
         let (exit, _, err) = import(&node, &["import", "users.jsonl", "--resume"]);
         assert!(exit == 0 && !note.exists(), "{exit}: {err}");
+    }
+
+    #[test]
+    fn killed_import_can_be_resumed() {
+        let node = Node::start();
+        let count = 60_000;
+        let lines: String =
+            (0..count).map(|n| format!("{{\"key\":\"k{n:06}\",\"value\":\"v{n}\"}}\n")).collect();
+        let input = node.dir().join("in.jsonl");
+        std::fs::write(&input, &lines).unwrap();
+        let input = input.to_str().unwrap();
+        let note = node.dir().join("in.jsonl.progress");
+
+        let words = ["import", input, "--batch-keys", "20", "--in-flight", "2"];
+        let mut import = cli_command(&node, &words).stderr(Stdio::null()).spawn().unwrap();
+        let since = Instant::now();
+        while !note.exists() && import.try_wait().unwrap().is_none() {
+            assert!(since.elapsed() < Duration::from_secs(60), "no progress file was written");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        let is_running = import.try_wait().unwrap().is_none();
+        import.kill().unwrap();
+        import.wait().unwrap();
+        let (exit, _, err) = parts(cli(&node, &["import", input, "--resume"]));
+        assert_eq!(exit, 0, "{err}");
+        if is_running {
+            assert!(err.contains("resuming after line "), "{err}");
+        }
+
+        let output = node.dir().join("out.jsonl");
+        ok(cli(&node, &["export", output.to_str().unwrap()]));
+        let exported = std::fs::read_to_string(&output).unwrap();
+        let records: String =
+            exported.split_inclusive('\n').filter(|it| !it.contains("rushkv_export")).collect();
+        assert!(records == lines, "{} of {count} lines were exported", records.lines().count());
     }
 }
 

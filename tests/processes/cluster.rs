@@ -117,21 +117,6 @@ async fn write_and_return_large_values(channels: &[Channel]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn any_node_serves_any_key_on_fjall() {
-    serve_any_key("fjall").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_killed_under_load_on_fjall() {
-    kill_one_at_a_time("fjall", kills(3), PAUSE_LIMITS).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn all_nodes_are_killed_simultaneously_on_sled() {
-    kill_all_nodes("sled", kills(2)).await;
-}
-
 /// Grows the cluster from 1 to 3 and 4 nodes under load, then removes the first member.
 async fn change_members_under_load(engine: &'static str) {
     let mut cluster = Cluster::start(1, engine).await;
@@ -279,6 +264,16 @@ async fn a_configured_setting_that_differs_is_logged_with_both_values() {
     assert!(log.lines().any(|line| line.contains(warning) && has_values(line)), "{log}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_is_killed_once_on_fjall() {
+    kill_one_at_a_time("fjall", 1, PAUSE_LIMITS).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_nodes_are_killed_once_on_sled() {
+    kill_all_nodes("sled", 1).await;
+}
+
 mod slow {
     use super::*;
 
@@ -356,5 +351,20 @@ mod slow {
         let client = &client;
         join_all(channels.iter().flat_map(|channel| (0..CLIENTS).map(move |first| client(channel, first))))
             .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn any_node_serves_any_key_on_fjall() {
+        serve_any_key("fjall").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_is_killed_under_load_on_fjall() {
+        kill_one_at_a_time("fjall", kills(3), PAUSE_LIMITS).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn all_nodes_are_killed_simultaneously_on_sled() {
+        kill_all_nodes("sled", kills(2)).await;
     }
 }

@@ -138,22 +138,6 @@ async fn a_stranger_is_disconnected_after_a_few_refusals_or_bytes() {
 }
 
 #[tokio::test]
-async fn unread_errors_count_as_response_memory_and_end_the_connection() {
-    let target = Target::start(Options { response_bytes_max: 1 << 20, ..Options::default() }).await;
-    let mut raw = target.raw().await;
-    // The buffers of the kernel fill first.
-    for _ in 0..10_000 {
-        raw.call(20, "/rushkv.v1.Cluster/Info", Some(&target.guest)).await;
-        tokio::task::yield_now().await;
-        assert!(target.server.sample(&["rushkv_grpc_response_buffer_bytes "]) < f64::from(1 << 20));
-        if target.server.sample(&["connections_refused_total{", "unread"]) > 0.0 {
-            return target.server.eventually(&["rushkv_grpc_response_buffer_bytes "], 0.0).await;
-        }
-    }
-    panic!("the connection is still open");
-}
-
-#[tokio::test]
 async fn a_user_with_idle_streams_locks_nobody_out_and_loses_them_when_removed() {
     let options = Options { calls_max: 40, stream_bytes_max: 200 * STREAM_BYTES, ..Options::default() };
     let target = Target::start(options).await;
@@ -190,4 +174,24 @@ async fn a_user_leaves_connections_to_others() {
     }
     target.server.eventually(&["requests_total{", "WatchTopology", "RESOURCE_EXHAUSTED"], 1.0).await;
     target.assert_app_is_served().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn unread_errors_count_as_response_memory_and_end_the_connection() {
+        let target = Target::start(Options { response_bytes_max: 1 << 20, ..Options::default() }).await;
+        let mut raw = target.raw().await;
+        // The buffers of the kernel fill first.
+        for _ in 0..10_000 {
+            raw.call(20, "/rushkv.v1.Cluster/Info", Some(&target.guest)).await;
+            tokio::task::yield_now().await;
+            assert!(target.server.sample(&["rushkv_grpc_response_buffer_bytes "]) < f64::from(1 << 20));
+            if target.server.sample(&["connections_refused_total{", "unread"]) > 0.0 {
+                return target.server.eventually(&["rushkv_grpc_response_buffer_bytes "], 0.0).await;
+            }
+        }
+        panic!("the connection is still open");
+    }
 }

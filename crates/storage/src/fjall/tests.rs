@@ -270,29 +270,6 @@ fn records_in(engine: &Fjall, prefix: &[u8]) -> Vec<Write> {
 }
 
 #[test]
-fn compaction_returns_the_space_of_deleted_records() {
-    // Blob files, a tree that is merged in one step, and one that is too large for that.
-    for (bytes, step_bytes) in [(2000, u64::MAX), (400, u64::MAX), (400, 0)] {
-        let dir = tempfile::tempdir().unwrap();
-        let engine = Fjall::open(dir.path(), &Options { write_buffer_bytes: 1 << 20, ..OPTIONS }).unwrap();
-        let mut records: Vec<Write> = (0..10_000).map(|n| record(n, bytes)).collect();
-        records.chunks(100).for_each(|piece| engine.load(b"d1", piece, false).unwrap());
-        engine.load(b"d1", &[], true).unwrap();
-        for _ in 0..2 {
-            let full = table_bytes(dir.path());
-            let deletes: Vec<Write> =
-                records.iter().skip(1).step_by(2).map(|it| Write::Delete(it.key().clone())).collect();
-            records = records.into_iter().step_by(2).collect();
-            engine.write(&deletes).unwrap();
-            engine.handle.get().unwrap().compact(u64::MAX, Effort::Economical, step_bytes).unwrap();
-            println!("values of {bytes} bytes, steps of {step_bytes}");
-            assert_tables_shrink(dir.path(), full / 4 * 3);
-            assert!(records_in(&engine, b"") == records);
-        }
-    }
-}
-
-#[test]
 fn a_thorough_compaction_returns_the_space_of_scattered_deletes() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
@@ -456,4 +433,32 @@ fn a_flushed_memtable_is_freed_before_the_next_seal() {
     let started = std::time::Instant::now();
     db.wait_while(|| memtable.strong_count() > 0 && started.elapsed().as_secs() < 30).unwrap();
     assert_eq!(memtable.strong_count(), 0);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn compaction_returns_the_space_of_deleted_records() {
+        // Blob files, a tree that is merged in one step, and one that is too large for that.
+        for (bytes, step_bytes) in [(2000, u64::MAX), (400, u64::MAX), (400, 0)] {
+            let dir = tempfile::tempdir().unwrap();
+            let engine =
+                Fjall::open(dir.path(), &Options { write_buffer_bytes: 1 << 20, ..OPTIONS }).unwrap();
+            let mut records: Vec<Write> = (0..10_000).map(|n| record(n, bytes)).collect();
+            records.chunks(100).for_each(|piece| engine.load(b"d1", piece, false).unwrap());
+            engine.load(b"d1", &[], true).unwrap();
+            for _ in 0..2 {
+                let full = table_bytes(dir.path());
+                let deletes: Vec<Write> =
+                    records.iter().skip(1).step_by(2).map(|it| Write::Delete(it.key().clone())).collect();
+                records = records.into_iter().step_by(2).collect();
+                engine.write(&deletes).unwrap();
+                engine.handle.get().unwrap().compact(u64::MAX, Effort::Economical, step_bytes).unwrap();
+                println!("values of {bytes} bytes, steps of {step_bytes}");
+                assert_tables_shrink(dir.path(), full / 4 * 3);
+                assert!(records_in(&engine, b"") == records);
+            }
+        }
+    }
 }

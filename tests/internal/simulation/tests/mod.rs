@@ -1,4 +1,4 @@
-//! Runs the simulation with a few seeds. `slow` has more seeds, the other scenarios and the injected bugs.
+//! Runs the simulation with one seed. `slow` has more seeds, the other scenarios and the injected bugs.
 
 mod slow;
 
@@ -22,17 +22,17 @@ struct Scenario {
 const JOIN_AND_LEAVE: Scenario = Scenario { test: "seeds", run: |seed, verbose| run(seed, None, verbose) };
 
 const HEALING: Scenario = Scenario {
-    test: "healing_seeds",
+    test: "slow::healing_seeds",
     run: |seed, verbose| simulate(seed, None, verbose, healing::lose_nodes_during_faults(seed)),
 };
 
 const WATCH: Scenario = Scenario {
-    test: "watch_seeds",
+    test: "slow::watch_seeds",
     run: |seed, verbose| simulate(seed, None, verbose, watch::during_faults(seed)),
 };
 
 const TRANSACTIONS: Scenario = Scenario {
-    test: "transaction_seeds",
+    test: "slow::transaction_seeds",
     run: |seed, verbose| simulate(seed, None, verbose, transactions::during_faults(seed)),
 };
 
@@ -67,22 +67,7 @@ fn run_selected_seeds(scenario: Scenario, count: u64) {
 
 #[test]
 fn seeds() {
-    run_selected_seeds(JOIN_AND_LEAVE, 2);
-}
-
-#[test]
-fn healing_seeds() {
-    run_selected_seeds(HEALING, 2);
-}
-
-#[test]
-fn watch_seeds() {
-    run_selected_seeds(WATCH, 1);
-}
-
-#[test]
-fn transaction_seeds() {
-    run_selected_seeds(TRANSACTIONS, 1);
+    run_selected_seeds(JOIN_AND_LEAVE, 1);
 }
 
 fn run_seeds(scenario: Scenario, from: u64, count: u64) {

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use super::{JOIN_AND_LEAVE, TRANSACTIONS, WATCH, message_of, run_seeds};
+use super::{HEALING, JOIN_AND_LEAVE, TRANSACTIONS, WATCH, message_of, run_seeds, run_selected_seeds};
 use crate::runtime::InjectedBug;
 use crate::simulation::scenarios::{
     backup, drain, expiry, forgetting, healing, healing_limits, healing_rules, moves, repetition, routing,
@@ -26,9 +26,24 @@ fn calls_are_linearizable_while_leaders_are_isolated() {
 }
 
 #[test]
+fn healing_seeds() {
+    run_selected_seeds(HEALING, 2);
+}
+
+#[test]
+fn watch_seeds() {
+    run_selected_seeds(WATCH, 1);
+}
+
+#[test]
+fn transaction_seeds() {
+    run_selected_seeds(TRANSACTIONS, 1);
+}
+
+#[test]
 fn forgetting_seeds() {
     let run = |seed, verbose| simulate(seed, None, verbose, forgetting::forget(seed));
-    super::run_selected_seeds(super::Scenario { test: "slow::forgetting_seeds", run }, 12);
+    run_selected_seeds(super::Scenario { test: "slow::forgetting_seeds", run }, 12);
 }
 
 #[test]
@@ -46,8 +61,8 @@ fn a_replica_is_kept_if_a_majority_forgets_its_write() {
 }
 
 #[test]
-fn more_seeds_from_3() {
-    run_seeds(JOIN_AND_LEAVE, 3, 2);
+fn more_seeds_from_2() {
+    run_seeds(JOIN_AND_LEAVE, 2, 3);
 }
 
 #[test]
@@ -181,7 +196,7 @@ fn healing_waits_for_a_zone() {
 #[test]
 fn zone_seeds() {
     let run = |seed, verbose| simulate(seed, None, verbose, zones::lose_each(seed));
-    super::run_selected_seeds(super::Scenario { test: "slow::zone_seeds", run }, 4);
+    run_selected_seeds(super::Scenario { test: "slow::zone_seeds", run }, 4);
 }
 
 #[test]
@@ -340,7 +355,7 @@ fn detects_wrong_restores() {
 #[test]
 fn split_seeds() {
     let run = |seed, verbose| simulate(seed, None, verbose, splits::during_faults(seed));
-    super::run_selected_seeds(super::Scenario { test: "slow::split_seeds", run }, 4);
+    run_selected_seeds(super::Scenario { test: "slow::split_seeds", run }, 4);
 }
 
 #[test]

@@ -252,64 +252,70 @@ fn unreadable(engine: &dyn Engine, ids: &BTreeMap<LogKey, KeyspaceId>) -> BTreeM
     ids.iter().filter_map(|(key, id)| Some((*key, error_of(*id)?.to_string()))).collect()
 }
 
-/// A write or a merge that runs into corrupted data must report it, and the next start must be able to rebuild the engine.
-#[test]
-fn a_write_that_hits_corruption_causes_a_rebuild() {
-    for (kind, puts, words) in [(Kind::Sled, 1000, 128), (Kind::Fjall, 5000, 100)] {
-        let root = tempfile::tempdir().unwrap();
-        let dir = root.path().join("engine");
-        let engine = open(kind, &dir);
-        let ids: BTreeMap<LogKey, KeyspaceId> =
-            populated(&engine, root.path()).into_iter().map(|(key, keyspace)| (key, keyspace.id())).collect();
-        let first = ids[&FIRST];
-        // Write enough values for fjall to create a table.
-        put_large(engine.as_ref(), &Keyspace::new(engine.clone(), first), words, 0..puts).unwrap();
-        engine.close().unwrap();
-        drop(engine);
-        // Reopen the engine until some of its data can be corrupted without detection. When sled opens, it reads its
-        // log and drops any corrupted parts, unless it already read them during an earlier start.
-        let mut latent = (1..10).find_map(|attempt| {
+mod slow {
+    use super::*;
+
+    /// A write or a merge that runs into corrupted data must report it, and the next start must be able to rebuild the engine.
+    #[test]
+    fn a_write_that_hits_corruption_causes_a_rebuild() {
+        for (kind, puts, words) in [(Kind::Sled, 1000, 128), (Kind::Fjall, 5000, 100)] {
+            let root = tempfile::tempdir().unwrap();
+            let dir = root.path().join("engine");
             let engine = open(kind, &dir);
-            fill(engine.as_ref(), &Keyspace::new(engine.clone(), KeyspaceId(attempt * 100)));
+            let ids: BTreeMap<LogKey, KeyspaceId> = populated(&engine, root.path())
+                .into_iter()
+                .map(|(key, keyspace)| (key, keyspace.id()))
+                .collect();
+            let first = ids[&FIRST];
+            // Write enough values for fjall to create a table.
+            put_large(engine.as_ref(), &Keyspace::new(engine.clone(), first), words, 0..puts).unwrap();
             engine.close().unwrap();
             drop(engine);
-            with_latent_damage(kind, &dir, &root.path().join(attempt.to_string()))
-        });
-        let (dir, engine) = latent.take().expect("no copy has undetected corruption");
-        assert_eq!(storage::suspicion(&dir).unwrap(), None);
-        let keyspace = Keyspace::new(engine.clone(), first);
-        let failed = (1..8).find_map(|round| {
-            put_large(engine.as_ref(), &keyspace, words, round * puts..(round + 1) * puts).err()
-        });
-        // fjall only stops the merges of this keyspace.
-        let why = storage::suspicion(&dir).unwrap().or(keyspace.merge_failure());
-        assert!(why.is_some(), "{kind}: {failed:?}");
-        // Simulate a restart with a copy of the files, because the failed engine may still hold its lock.
-        let after = root.path().join("after");
-        wait_until_quiet(&dir);
-        copy_dir(&dir, &after);
-        let engine = open(kind, &after);
-        assert!(is_due(engine.as_ref(), true).unwrap().is_some(), "{kind}");
-        let new = open(kind, &root.path().join("new"));
-        let before = unreadable(engine.as_ref(), &ids);
-        assert!(before.contains_key(&FIRST), "{kind}: {before:?}");
-        match rebuild(engine.as_ref(), new.as_ref()).unwrap() {
-            Ok(report) => {
-                // A sled page that made one read fail may not affect the next read: see `READ_ATTEMPTS_MAX` in
-                // `crates/storage/src/sled/mod.rs`.
-                let after = unreadable(engine.as_ref(), &ids);
-                let is_marked = |key| report.damaged.contains(key);
-                let can_be = |key: &LogKey| [FIRST, SECOND].contains(key) && before.contains_key(key);
-                assert!(report.damaged.iter().all(can_be), "{kind}: {report:?}, {before:?}");
-                assert!(
-                    after.keys().filter(|key| **key != THIRD).all(is_marked),
-                    "{kind}: {report:?}, {after:?}"
-                );
-                assert_eq!(is_due(new.as_ref(), true).unwrap(), None);
+            // Reopen the engine until some of its data can be corrupted without detection. When sled opens, it reads its
+            // log and drops any corrupted parts, unless it already read them during an earlier start.
+            let mut latent = (1..10).find_map(|attempt| {
+                let engine = open(kind, &dir);
+                fill(engine.as_ref(), &Keyspace::new(engine.clone(), KeyspaceId(attempt * 100)));
+                engine.close().unwrap();
+                drop(engine);
+                with_latent_damage(kind, &dir, &root.path().join(attempt.to_string()))
+            });
+            let (dir, engine) = latent.take().expect("no copy has undetected corruption");
+            assert_eq!(storage::suspicion(&dir).unwrap(), None);
+            let keyspace = Keyspace::new(engine.clone(), first);
+            let failed = (1..8).find_map(|round| {
+                put_large(engine.as_ref(), &keyspace, words, round * puts..(round + 1) * puts).err()
+            });
+            // fjall only stops the merges of this keyspace.
+            let why = storage::suspicion(&dir).unwrap().or(keyspace.merge_failure());
+            assert!(why.is_some(), "{kind}: {failed:?}");
+            // Simulate a restart with a copy of the files, because the failed engine may still hold its lock.
+            let after = root.path().join("after");
+            wait_until_quiet(&dir);
+            copy_dir(&dir, &after);
+            let engine = open(kind, &after);
+            assert!(is_due(engine.as_ref(), true).unwrap().is_some(), "{kind}");
+            let new = open(kind, &root.path().join("new"));
+            let before = unreadable(engine.as_ref(), &ids);
+            assert!(before.contains_key(&FIRST), "{kind}: {before:?}");
+            match rebuild(engine.as_ref(), new.as_ref()).unwrap() {
+                Ok(report) => {
+                    // A sled page that made one read fail may not affect the next read: see `READ_ATTEMPTS_MAX` in
+                    // `crates/storage/src/sled/mod.rs`.
+                    let after = unreadable(engine.as_ref(), &ids);
+                    let is_marked = |key| report.damaged.contains(key);
+                    let can_be = |key: &LogKey| [FIRST, SECOND].contains(key) && before.contains_key(key);
+                    assert!(report.damaged.iter().all(can_be), "{kind}: {report:?}, {before:?}");
+                    assert!(
+                        after.keys().filter(|key| **key != THIRD).all(is_marked),
+                        "{kind}: {report:?}, {after:?}"
+                    );
+                    assert_eq!(is_due(new.as_ref(), true).unwrap(), None);
+                }
+                // A rebuild can also fail, because an engine that reads a corrupted log can lose more than the corrupted
+                // records.
+                Err(obstacle) => assert!(before.contains_key(&META), "{kind}: {obstacle}"),
             }
-            // A rebuild can also fail, because an engine that reads a corrupted log can lose more than the corrupted
-            // records.
-            Err(obstacle) => assert!(before.contains_key(&META), "{kind}: {obstacle}"),
         }
     }
 }

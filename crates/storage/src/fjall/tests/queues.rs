@@ -46,23 +46,6 @@ fn jobs_in(view: &dyn View, order: Order) -> Vec<Bytes> {
 }
 
 #[test]
-fn queues_and_stacks_stay_fast_however_many_jobs_they_have_finished() {
-    for order in [Order::Ascending, Order::Descending] {
-        let dir = tempfile::tempdir().unwrap();
-        let engine = open(dir.path());
-        let mut steps = 0;
-        for number in 0..3000 {
-            put(&engine, number..=number);
-            let (found, taken) = head(&engine, order);
-            assert_eq!(found, Some(job(number)));
-            delete(&engine, number..=number);
-            steps += taken + head(&engine, order).1;
-        }
-        assert!(steps / 6000 < 64, "{order:?}: {} steps per scan", steps / 6000);
-    }
-}
-
-#[test]
 fn a_scan_that_is_cut_short_helps_the_next_one() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
@@ -160,4 +143,25 @@ fn old_values_are_dropped_only_if_there_may_be_many() {
     engine.drop_old_values(b"d1").unwrap();
     let entries = lsm.memtable_entries() as u64 + lsm.files().entries;
     assert!(entries < 1000, "a scan of 100 keys steps over {entries} entries");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn queues_and_stacks_stay_fast_however_many_jobs_they_have_finished() {
+        for order in [Order::Ascending, Order::Descending] {
+            let dir = tempfile::tempdir().unwrap();
+            let engine = open(dir.path());
+            let mut steps = 0;
+            for number in 0..3000 {
+                put(&engine, number..=number);
+                let (found, taken) = head(&engine, order);
+                assert_eq!(found, Some(job(number)));
+                delete(&engine, number..=number);
+                steps += taken + head(&engine, order).1;
+            }
+            assert!(steps / 6000 < 64, "{order:?}: {} steps per scan", steps / 6000);
+        }
+    }
 }

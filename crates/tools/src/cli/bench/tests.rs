@@ -9,48 +9,6 @@ use rushkv_fake::{Act, Bug, Fake};
 use rushkv_protocol::error::to_status;
 
 #[tokio::test]
-async fn bench_prints_results_and_deletes_its_keys() {
-    let fake = Fake::start().await;
-    fake.put("mine", "v");
-    let words = ["bench", "mixed", "-n", "500", "--keys", "50", "--clients", "4", "--value-size", "1k"];
-    let output = cli(&fake, &[&words[..], &["-o", "json"]].concat()).await;
-    assert_eq!(output.exit, 0, "{output:?}");
-    assert!(!output.err.contains("warning"), "the server is optimised: {output:?}");
-    let result: serde_json::Value = serde_json::from_str(&output.text()).unwrap();
-    let calls: u64 =
-        result["results"].as_array().unwrap().iter().map(|row| row["calls"].as_u64().unwrap()).sum();
-    assert_eq!(calls, 500, "{result}");
-    assert_eq!(result["errors"], serde_json::json!({}));
-    assert_eq!(records(&fake).len(), 1, "only the other key is left");
-
-    let output = cli(&fake, &["bench", "put", "-n", "60", "--keys", "10", "--keep", "-o", "table"]).await;
-    assert!(
-        output.text().starts_with("TYPE  CALLS  CALLS/S  P50 ms  P99 ms  P99.9 ms  MAX ms\nput "),
-        "{output:?}"
-    );
-    let kept = records(&fake).len();
-    assert!(kept > 1);
-    let before = fake.calls().len();
-    let output = cli(&fake, &["bench", "get", "-n", "1", "--prefix", "few:"]).await;
-    assert_eq!(output.exit, 0, "{output:?}");
-    assert!(
-        fake.calls().len() - before < 10,
-        "only one key is read, so only one must be written: {:?}",
-        fake.calls()
-    );
-    let output = cli(&fake, &["bench", "put", "-n", "5"]).await;
-    assert_eq!(output.exit, 2, "it would overwrite existing keys: {output:?}");
-    assert_eq!(records(&fake).len(), kept);
-
-    let dead =
-        Fake::with(Box::new(|_, _| Act::Fail(to_status(&Error::new(Reason::OutcomeUnknown, ""))))).await;
-    dead.state.requests.are_screened.store(true, std::sync::atomic::Ordering::SeqCst);
-    let output = cli(&dead, &["bench", "put", "-n", "5", "--keys", "2", "--reuse"]).await;
-    assert_eq!(output.exit, 6, "{output:?}");
-    assert!(output.text().contains("OUTCOME_UNKNOWN\t5"), "{output:?}");
-}
-
-#[tokio::test]
 async fn bench_supports_batches_scans_and_histograms() {
     let fake = Fake::start().await;
     let json = async |words: &[&str]| -> serde_json::Value {
@@ -107,66 +65,6 @@ async fn bench_supports_batches_scans_and_histograms() {
 }
 
 #[tokio::test]
-async fn bench_checks_the_responses() {
-    let load = ["bench", "--check", "-n", "2000", "-c", "8", "-o", "json"];
-    let fake = Fake::start().await;
-    let output = cli(&fake, &load).await;
-    assert_eq!(output.exit, 0, "{output:?}");
-    let result: serde_json::Value = serde_json::from_str(&output.text()).unwrap();
-    let check = &result["check"];
-    assert_eq!((&check["linearizable"], &check["key_count"]), (&true.into(), &10.into()), "{result}");
-    assert!(check["operations"].as_u64().unwrap() > 1900 && check["unknown"] == 0, "{result}");
-    assert_eq!(records(&fake).len(), 0, "the keys are deleted");
-
-    // A user who may only access keys can run the check, too.
-    let denies_info = |call: &str, _: usize| match call {
-        "info" => Act::Fail(to_status(&Error::new(Reason::PermissionDenied, ""))),
-        _ => Act::Work,
-    };
-    let output = cli(&Fake::with(Box::new(denies_info)).await, &load).await;
-    assert_eq!(output.exit, 0, "{output:?}");
-
-    // Some successful writes return an unknown outcome, which is not a violation.
-    let uncertain = |call: &str, number: usize| match call {
-        "put" | "delete" | "batch_write" if number.is_multiple_of(7) => {
-            Act::ExecuteThenFail(to_status(&Error::new(Reason::OutcomeUnknown, "")))
-        }
-        _ => Act::Work,
-    };
-    let fake = Fake::with(Box::new(uncertain)).await;
-    for flag in [&fake.state.requests.are_recognized, &fake.state.requests.are_forgotten] {
-        flag.store(true, std::sync::atomic::Ordering::SeqCst);
-    }
-    let output = cli(&fake, &load).await;
-    assert_eq!(output.exit, 0, "{output:?}");
-    assert!(
-        !output.text().contains("\"unknown\": 0") && output.text().contains("OUTCOME_UNKNOWN"),
-        "{output:?}"
-    );
-
-    // Some acknowledged writes are lost.
-    let loses = |call: &str, number: usize| match call {
-        "put" if number.is_multiple_of(50) => Act::Lose,
-        _ => Act::Work,
-    };
-    let loses = Fake::with(Box::new(loses)).await;
-    let output = cli(&loses, &["bench", "--check", "-n", "4000", "-c", "8"]).await;
-    assert_eq!(output.exit, 7, "{output:?}");
-    assert!(
-        output.err.contains("no order of operations explains") && output.err.contains("NOT linearizable"),
-        "{output:?}"
-    );
-
-    for (words, exit) in [
-        (&["bench", "put", "--check"][..], 2),
-        (&["bench", "--check", "--value-size", "7"], 2),
-        (&["bench", "--check", "-n", "100000000"], 2),
-    ] {
-        assert_eq!(cli(&fake, words).await.exit, exit, "{words:?}");
-    }
-}
-
-#[tokio::test]
 async fn a_check_fails_if_its_watch_fails() {
     let fake = Fake::with(Box::new(|call, _| match call {
         "watch" => Act::Fail(to_status(&Error::new(Reason::PermissionDenied, ""))),
@@ -205,5 +103,107 @@ mod slow {
             detected += 1;
         }
         println!("{detected} of {} injected bugs were detected", Bug::ALL.len());
+    }
+
+    #[tokio::test]
+    async fn bench_checks_the_responses() {
+        let load = ["bench", "--check", "-n", "2000", "-c", "8", "-o", "json"];
+        let fake = Fake::start().await;
+        let output = cli(&fake, &load).await;
+        assert_eq!(output.exit, 0, "{output:?}");
+        let result: serde_json::Value = serde_json::from_str(&output.text()).unwrap();
+        let check = &result["check"];
+        assert_eq!((&check["linearizable"], &check["key_count"]), (&true.into(), &10.into()), "{result}");
+        assert!(check["operations"].as_u64().unwrap() > 1900 && check["unknown"] == 0, "{result}");
+        assert_eq!(records(&fake).len(), 0, "the keys are deleted");
+
+        // A user who may only access keys can run the check, too.
+        let denies_info = |call: &str, _: usize| match call {
+            "info" => Act::Fail(to_status(&Error::new(Reason::PermissionDenied, ""))),
+            _ => Act::Work,
+        };
+        let output = cli(&Fake::with(Box::new(denies_info)).await, &load).await;
+        assert_eq!(output.exit, 0, "{output:?}");
+
+        // Some successful writes return an unknown outcome, which is not a violation.
+        let uncertain = |call: &str, number: usize| match call {
+            "put" | "delete" | "batch_write" if number.is_multiple_of(7) => {
+                Act::ExecuteThenFail(to_status(&Error::new(Reason::OutcomeUnknown, "")))
+            }
+            _ => Act::Work,
+        };
+        let fake = Fake::with(Box::new(uncertain)).await;
+        for flag in [&fake.state.requests.are_recognized, &fake.state.requests.are_forgotten] {
+            flag.store(true, std::sync::atomic::Ordering::SeqCst);
+        }
+        let output = cli(&fake, &load).await;
+        assert_eq!(output.exit, 0, "{output:?}");
+        assert!(
+            !output.text().contains("\"unknown\": 0") && output.text().contains("OUTCOME_UNKNOWN"),
+            "{output:?}"
+        );
+
+        // Some acknowledged writes are lost.
+        let loses = |call: &str, number: usize| match call {
+            "put" if number.is_multiple_of(50) => Act::Lose,
+            _ => Act::Work,
+        };
+        let loses = Fake::with(Box::new(loses)).await;
+        let output = cli(&loses, &["bench", "--check", "-n", "4000", "-c", "8"]).await;
+        assert_eq!(output.exit, 7, "{output:?}");
+        assert!(
+            output.err.contains("no order of operations explains") && output.err.contains("NOT linearizable"),
+            "{output:?}"
+        );
+
+        for (words, exit) in [
+            (&["bench", "put", "--check"][..], 2),
+            (&["bench", "--check", "--value-size", "7"], 2),
+            (&["bench", "--check", "-n", "100000000"], 2),
+        ] {
+            assert_eq!(cli(&fake, words).await.exit, exit, "{words:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn bench_prints_results_and_deletes_its_keys() {
+        let fake = Fake::start().await;
+        fake.put("mine", "v");
+        let words = ["bench", "mixed", "-n", "500", "--keys", "50", "--clients", "4", "--value-size", "1k"];
+        let output = cli(&fake, &[&words[..], &["-o", "json"]].concat()).await;
+        assert_eq!(output.exit, 0, "{output:?}");
+        assert!(!output.err.contains("warning"), "the server is optimised: {output:?}");
+        let result: serde_json::Value = serde_json::from_str(&output.text()).unwrap();
+        let calls: u64 =
+            result["results"].as_array().unwrap().iter().map(|row| row["calls"].as_u64().unwrap()).sum();
+        assert_eq!(calls, 500, "{result}");
+        assert_eq!(result["errors"], serde_json::json!({}));
+        assert_eq!(records(&fake).len(), 1, "only the other key is left");
+
+        let output = cli(&fake, &["bench", "put", "-n", "60", "--keys", "10", "--keep", "-o", "table"]).await;
+        assert!(
+            output.text().starts_with("TYPE  CALLS  CALLS/S  P50 ms  P99 ms  P99.9 ms  MAX ms\nput "),
+            "{output:?}"
+        );
+        let kept = records(&fake).len();
+        assert!(kept > 1);
+        let before = fake.calls().len();
+        let output = cli(&fake, &["bench", "get", "-n", "1", "--prefix", "few:"]).await;
+        assert_eq!(output.exit, 0, "{output:?}");
+        assert!(
+            fake.calls().len() - before < 10,
+            "only one key is read, so only one must be written: {:?}",
+            fake.calls()
+        );
+        let output = cli(&fake, &["bench", "put", "-n", "5"]).await;
+        assert_eq!(output.exit, 2, "it would overwrite existing keys: {output:?}");
+        assert_eq!(records(&fake).len(), kept);
+
+        let dead =
+            Fake::with(Box::new(|_, _| Act::Fail(to_status(&Error::new(Reason::OutcomeUnknown, ""))))).await;
+        dead.state.requests.are_screened.store(true, std::sync::atomic::Ordering::SeqCst);
+        let output = cli(&dead, &["bench", "put", "-n", "5", "--keys", "2", "--reuse"]).await;
+        assert_eq!(output.exit, 6, "{output:?}");
+        assert!(output.text().contains("OUTCOME_UNKNOWN\t5"), "{output:?}");
     }
 }
