@@ -7,8 +7,8 @@ CARGO ?= cargo
 # release: optimised, like the programs of the packages. dev: unoptimised, builds fastest.
 RUN_MODE := $(or $(MODE),dev)
 MODE     ?= release
-# Features of development builds. With "jemalloc", they have the allocator of the packages.
-RUSHKV_FEATURES ?=
+# Further flags of cargo for development builds and tests. tests/steps.sh sets those of CI.
+RUSHKV_CARGO_FLAGS ?=
 # Number of tests that run side by side.
 THREADS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 # Keeps tools that are built from source, and the Debian root of the system tests, outside the clone.
@@ -33,7 +33,7 @@ BUILT     = $(TARGET)/$(if $(filter dev,$(MODE)),debug,$(MODE))
 
 # Cargo enables the features that tests need only if it also builds a test or an example. With the small example, a
 # development build is the same as that of `make test`, which then reuses it.
-BUILD_dev     = $(CARGO) build --locked --features "$(RUSHKV_FEATURES)" --example quickstart $(addprefix --bin ,$(1))
+BUILD_dev     = $(CARGO) build --locked $(RUSHKV_CARGO_FLAGS) --example quickstart $(addprefix --bin ,$(1))
 BUILD_release = $(CARGO) build --locked --release --package rushkv --package rushkv-tools --features jemalloc,s3 $(addprefix --bin ,$(1))
 BUILD         = $(or $(call BUILD_$(MODE),$(1)),$(error MODE is "$(MODE)"; use release or dev))
 
@@ -169,7 +169,7 @@ SERVER_CRATES := rushkv rushkv-base rushkv-storage rushkv-raft rushkv-state
 torture: THREADS := $(shell echo $$(($(THREADS) < 4 ? 1 : 2)))
 torture: ## inject random faults under a checked load for MINUTES (10) per engine (as root, after make test-deps)
 	RUSHKV_COMMIT=$$(git rev-parse --short HEAD) RUSHKV_TORTURE_MINUTES=$(or $(MINUTES),10) RUSHKV_LEDGER=$(LEDGER) \
-		RUSHKV_LOOP_SPEEDUP=1 $(CARGO) test $(SERVER_CRATES:%=--config profile.dev.package.%.opt-level=1) --locked \
+		RUSHKV_LOOP_SPEEDUP=1 $(CARGO) test $(SERVER_CRATES:%=--config profile.dev.package.%.opt-level=1) --features jemalloc --locked \
 		--test system --test programs -- --nocapture --test-threads=$(THREADS) torture::responses_are_correct_under_faults; \
 		code=$$?; tests/ledger_summary.py; exit $$code
 

@@ -6,8 +6,8 @@
 
 export CACHE="${CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/rushkv}"
 export CARGO_TERM_COLOR=never
-# Test with the allocator of the packages.
-export RUSHKV_FEATURES=jemalloc
+# Test with the allocator of the packages. In a long run, some optimisation saves more time than it takes.
+export RUSHKV_CARGO_FLAGS="--features jemalloc --config tests/optimised.toml"
 
 # The files of the steps that have passed, without their extensions.
 passed_steps=()

@@ -24,7 +24,7 @@ def next_daemon(scratch):
         target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", REPO / "target"))
         # As in the Makefile, the example makes cargo enable the test hooks.
         build = ["build", "--locked", "--example", "quickstart", "--bin", "rushkv"]
-        build += ["--features", os.environ.get("RUSHKV_FEATURES", "")]
+        build += os.environ.get("RUSHKV_CARGO_FLAGS", "").split()
         run([os.environ.get("CARGO", "cargo"), *build], timeout=BUILD_SECONDS, cwd=REPO)
         daemon = target / "debug/rushkv"
     program = pathlib.Path(scratch) / "next"
