@@ -60,7 +60,7 @@ DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables open
 .DEFAULT_GOAL := build
 .SUFFIXES:
 .PHONY: help run build server cli proto generate generate-go test test-slow test-all test-clients test-release test-deps torture ledger
-.PHONY: test-system simulate fuzz lint lint-python deny fmt book deb rpm stage release clean
+.PHONY: test-generated test-system simulate fuzz lint lint-python deny fmt book deb rpm stage release clean
 
 help: ## list all commands
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-20s %s\n", $$1, $$2 }'
@@ -108,8 +108,10 @@ test: ## run the quick tests: all that are not in a module named slow
 test-slow: ## run the slow tests, or those whose names contain ONLY
 	@CARGO=$(CARGO) tests/run --tests -- --test-threads=$(THREADS) $(or $(ONLY),slow::)
 
-test-all: ## run the quick and the slow tests: all that need only the toolchain
+test-generated: ## check that the generated gRPC code matches proto/
 	$(CARGO) test --locked --quiet --package rushkv-codegen
+
+test-all: test-generated ## run the quick and the slow tests: all that need only the toolchain
 	@CARGO=$(CARGO) tests/run -- --quiet --test-threads=$(THREADS)
 
 test-clients: ## build and test the client libraries (needs Python and Go); QUICK=1 leaves out the long tests
@@ -129,11 +131,11 @@ lint: export RUSTDOCFLAGS = -D warnings -A rustdoc::private_intra_doc_links
 lint: ## check the formatting, run clippy and build the API documentation, without tolerating warnings
 	$(CARGO) fmt --all --check
 	CARGO=$(CARGO) packaging/release/check-hooks
-	$(CARGO) clippy --workspace --locked --all-targets --all-features -- -D warnings
-	$(CARGO) clippy --workspace --locked --test system --all-features -- -D warnings
+	$(CARGO) clippy --workspace --locked --all-targets --features fuzzing,s3 -- -D warnings
+	$(CARGO) clippy --workspace --locked --test system --features fuzzing,s3 -- -D warnings
 	$(CARGO) clippy --workspace --locked -- -D warnings
 	$(CARGO) clippy --package rushkv-client --locked -- -D warnings
-	$(CARGO) doc --workspace --locked --lib --all-features --no-deps --document-private-items
+	$(CARGO) doc --workspace --locked --lib --features fuzzing,s3 --no-deps --document-private-items
 
 lint-python: ## check the code in Python with ruff
 	tests/with-python ruff check

@@ -9,48 +9,66 @@ export CARGO_TERM_COLOR=never
 # Test with the allocator of the packages. In a long run, some optimisation saves more time than it takes.
 export RUSHKV_CARGO_FLAGS="--features jemalloc --config tests/optimised.toml"
 
-# The files of the steps that have passed, without their extensions.
-passed_steps=()
-# The process id of the running step.
-child=
+# The files of the steps that have started, without their extensions.
+steps=()
+# The files of the steps in the background, by their process ids.
+declare -A in_background=()
 
-# Stops the running step. make and cargo forward the signal.
-stop_step() {
-    trap - TERM INT EXIT
-    if [[ -n $child ]] && kill -TERM "$child" 2>/dev/null; then
-        wait "$child" 2>/dev/null || true
-    fi
+# Prints the ids of a process's children, of theirs, and so on.
+descendants() {
+    local child
+    for child in $(pgrep -P "$1"); do
+        echo "$child"
+        descendants "$child"
+    done
 }
-trap 'stop_step; exit 143' TERM INT
-trap stop_step EXIT
+
+# Stops the running steps. make and cargo don't forward the signal to all that they have started.
+stop_steps() {
+    trap - TERM INT EXIT
+    # shellcheck disable=SC2046  # one word for each process
+    kill -TERM $(descendants $$) 2>/dev/null || true
+    wait
+}
+trap 'stop_steps; exit 143' TERM INT
+trap stop_steps EXIT
+
+# Sets `file` for a new step.
+register() {
+    file=${results:?}/${1//[\/:]/-}
+    # The second step would count as passed without having run.
+    if [[ " ${steps[*]} " == *" $file "* ]]; then
+        echo "=== $1: two steps have this name; rename one of them"
+        exit 1
+    fi
+    steps+=("$file")
+    mkdir -p "$results"
+}
 
 # step NAME COMMAND...
 step() {
+    local file
+    register "$1"
+    run_step "$@"
+}
+
+run_step() {
     local name=$1
-    local file=${results:?}/${name//[\/:]/-}
     shift
-    # The second step would count as passed without having run.
-    if [[ " ${passed_steps[*]} " == *" $file "* ]]; then
-        echo "=== $name: two steps have this name; rename one of them"
-        exit 1
-    fi
     if [[ -e $file.passed ]]; then
         echo "=== $name: has passed before"
-        passed_steps+=("$file")
         return
     fi
 
     echo "=== $name: $*"
-    mkdir -p "$results"
     : >"$file.log"
     local start=$SECONDS code=0
     # In the background, because the shell handles signals only between commands.
     "$@" >"$file.log" 2>&1 </dev/null &
-    child=$!
+    local child=$!
     tail -n +1 -s 0.3 -f --pid="$child" "$file.log" &
     local reader=$!
     wait "$child" || code=$?
-    child=
     wait "$reader" || true
 
     if ((code != 0)); then
@@ -58,7 +76,25 @@ step() {
         exit "$code"
     fi
     echo $((SECONDS - start)) >"$file.passed"
-    passed_steps+=("$file")
+}
+
+# background_step NAME COMMAND...: runs beside the later steps, while they leave a core idle. The command must have no
+# time limits. `finish_background_steps` prints its output, and fails if it has failed.
+background_step() {
+    local file
+    register "$1"
+    echo "=== $1: runs in the background"
+    run_step "$1" nice -n 19 "${@:2}" >"$file.report" &
+    in_background[$!]=$file
+}
+
+finish_background_steps() {
+    local process
+    for process in "${!in_background[@]}"; do
+        wait "$process" || true
+        cat "${in_background[$process]}.report"
+        [[ -e ${in_background[$process]}.passed ]] || exit 1
+    done
 }
 
 # root_step NAME COMMAND...: like `step`, but as root, and for at most an hour. sudo must work without a password.
@@ -77,14 +113,13 @@ root_step() {
 
 # Prints the duration of each step, and the total of their tests.
 print_summary() {
-    local file seconds=0 tests=0 count
+    local file tests=0 count
     echo "=== durations"
-    for file in "${passed_steps[@]}"; do
+    for file in "${steps[@]}"; do
         printf '%6d s  %s\n' "$(<"$file.passed")" "${file##*/}"
-        seconds=$((seconds + $(<"$file.passed")))
         count=$(sed -n 's/^=* *\([0-9][0-9]*\) passed[, ].*/\1/p' "$file.log" | tail -n 1)
         tests=$((tests + ${count:-0}))
     done
-    printf '%6d s  in total\n' "$seconds"
+    printf '%6d s  in this run\n' "$SECONDS"
     echo "$tests passed, 0 failed"
 }
