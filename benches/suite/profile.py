@@ -1,7 +1,7 @@
 """Profiles the nodes under load, and prints the CPU time per record of each layer.
 See docs/internals/profiles.md.
 
-    RUSTFLAGS="-C force-frame-pointers=yes" CARGO_TARGET_DIR=target/profiled cargo build --release
+    RUSTFLAGS="-C force-frame-pointers=yes" CARGO_TARGET_DIR=target/profiled cargo build --release --features jemalloc
     RUSHKV_BIN=target/profiled/release benches/run profile NODES WORK CLIENTS      e.g. 3 put 256
 
 CLIENT=stock measures a generated gRPC client instead of RushKV's own. VALUE_BYTES=4096 writes 20,000 large values
