@@ -2,7 +2,7 @@
 //! gRPC calls. All servers are measured with the same runtime, connections, keys and values: [`load`] generates the
 //! requests, and [`target`] sends them to each kind of server.
 //!
-//! `cargo run --release --bin peers` measures only the echo server. `benches/run compare` starts the other servers and calls
+//! `cargo run --release -p rushkv-benches` measures only the echo server. `benches/run compare` starts the other servers and calls
 //! this program for each sample.
 
 mod echo;
