@@ -52,6 +52,7 @@ step() {
     run_step "$@"
 }
 
+# run_step NAME COMMAND...: runs the step that `register` has set `file` for.
 run_step() {
     local name=$1
     shift
@@ -97,7 +98,8 @@ finish_background_steps() {
     done
 }
 
-# root_step NAME COMMAND...: like `step`, but as root, and for at most an hour. sudo must work without a password.
+# root_step NAME COMMAND...: like `step`, but as root, and for at most RUSHKV_SLACK hours.
+# sudo must work without a password.
 root_step() {
     set -- "$1" timeout --kill-after=90 "${RUSHKV_SLACK:-1}h" "${@:2}"
     if ((EUID == 0)); then

@@ -64,8 +64,8 @@ async fn all_nodes_are_killed_simultaneously_on_sled() {
     kill_all_nodes("sled", times("RUSHKV_LONG_ALL_KILLS", 20)).await;
 }
 
-/// Needs an optimised build (`RUSHKV_PROGRAM`). With more than one node,
-/// the machine needs two cores for each. Otherwise, calls wait for the removals on all nodes.
+/// Needs an optimised build (`RUSHKV_PROGRAM`). With more than one node, the machine needs two cores for each.
+/// Otherwise, calls wait for the removals on all nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_million_keys_expire_in_the_same_second() {
     let keys = times("RUSHKV_LONG_EXPIRING_KEYS", 1_000_000);
