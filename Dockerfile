@@ -9,7 +9,6 @@ COPY Cargo.toml Cargo.lock Makefile build.rs ./
 COPY benches benches
 COPY console console
 COPY crates crates
-COPY proto proto
 COPY src src
 # "dev" builds several times faster, and runs several times slower.
 ARG MODE=release
@@ -31,9 +30,10 @@ EXPOSE 8080
 HEALTHCHECK --interval=10s --start-period=60s CMD ["rushkvctl", "cluster", "info"]
 CMD ["rushkv"]
 
-# `--target prebuilt` packs the programs of `make build` or of a release instead.
+# `--target prebuilt` packs the programs of a release instead, from prebuilt/amd64 or prebuilt/arm64.
 FROM base AS prebuilt
-COPY rushkv rushkvctl rushkv-cli /usr/local/bin/
+ARG TARGETARCH
+COPY prebuilt/${TARGETARCH}/ /usr/local/bin/
 
 FROM base
 COPY --from=build /source/rushkv /source/rushkvctl /source/rushkv-cli /usr/local/bin/

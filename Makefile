@@ -37,6 +37,11 @@ BUILD_dev     = $(CARGO) build --locked $(RUSHKV_CARGO_FLAGS) --example quicksta
 BUILD_release = $(CARGO) build --locked --release --package rushkv --package rushkv-tools --features jemalloc,s3 $(addprefix --bin ,$(1))
 BUILD         = $(or $(call BUILD_$(MODE),$(1)),$(error MODE is "$(MODE)"; use release or dev))
 
+RPM_FLAGS := --auto-req builtin
+
+# jemalloc refuses to run on a kernel with larger pages than it was built for. On Arm, they have up to 2^16 bytes.
+export AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE := 16
+
 FUZZ_TARGET := $(abspath $(TARGET))/fuzz
 
 CARGO_DEB          := $(CACHE)/tools/cargo-deb-$(CARGO_DEB_VERSION)/bin/cargo-deb
@@ -55,7 +60,8 @@ ADVISORIES         := https://github.com/rustsec/advisory-db
 # them as one package.
 DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables openssl procps prometheus python3 \
         python3-venv rpm rpmlint shellcheck systemd systemd-container util-linux e2fsprogs libfaketime \
-        etcd-client etcd-server redis-server buildah chromium curl nginx-light
+        etcd-client etcd-server redis-server buildah chromium curl nginx-light \
+        binutils-aarch64-linux-gnu libgcc-s1-arm64-cross qemu-user
 
 .DEFAULT_GOAL := build
 .SUFFIXES:
@@ -144,7 +150,7 @@ lint-python: ## check the code in Python with ruff
 deny: $(CARGO_DENY) ## check licences, origins and known vulnerabilities of all dependencies
 	$(CARGO_DENY) --workspace --locked check --allow license-not-encountered bans licenses sources
 	$(CARGO_DENY) --manifest-path clients/python/Cargo.toml --locked check --config deny.toml --allow license-not-encountered licenses sources
-	@if timeout 20 git ls-remote $(ADVISORIES) HEAD >/dev/null 2>&1; then $(CARGO_DENY) --workspace --locked check advisories; \
+	@if curl --fail --head --max-time 20 $(ADVISORIES) >/dev/null 2>&1; then $(CARGO_DENY) --workspace --locked check advisories; \
 		else echo "deny: vulnerabilities were not checked, because their database can't be reached"; fi
 
 fmt: ## format the code
@@ -200,10 +206,10 @@ deb: stage $(CARGO_DEB) ## build the .deb into target/packages
 
 # The first versions of RHEL 8 can't read the default compression, zstd.
 rpm: stage $(CARGO_GENERATE_RPM) ## build the .rpm into target/packages
-	$(CARGO_GENERATE_RPM) --auto-req builtin --payload-compress gzip --output $(PACKAGES)/
+	$(CARGO_GENERATE_RPM) $(RPM_FLAGS) --payload-compress gzip --output $(PACKAGES)/
 	@ls $(PACKAGES)/*.rpm
 
-release: $(RELEASE_TOOLS) ## build all files of a release into dist/, for glibc 2.28 (needs Python and micromamba)
+release: $(RELEASE_TOOLS) ## build all files of a release into dist/, for x86-64 and Arm (needs micromamba and make test-deps)
 	PATH=$(subst $() ,:,$(dir $(RELEASE_TOOLS))):$$PATH CARGO=$(CARGO) packaging/release/build
 
 # Builds the tools from the registry at an exact version. This happens once and takes some minutes for each.

@@ -40,12 +40,15 @@ jobs:
   build:
     if: github.ref_type == 'tag'
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/toolchain
       - name: Check that the tag is the version
         run: grep --max-count=1 '^version = ' Cargo.toml | grep --fixed-strings "\"${GITHUB_REF_NAME#v}\""
+      - run: sudo make test-deps
+      # If this failed in `make release`, it would build the standard library with unstable options.
+      - run: rustup target add aarch64-unknown-linux-gnu
       - run: make release
       - run: tests/with-python pytest tests/system/python/test_dist.py
       - uses: actions/upload-artifact@v4
@@ -78,13 +81,19 @@ jobs:
           GH_TOKEN: ${{ github.token }}
 
       - if: matrix.place == 'image'
+        uses: docker/setup-qemu-action@v3
+      - if: matrix.place == 'image'
+        uses: docker/setup-buildx-action@v3
+      - if: matrix.place == 'image'
         run: |
           image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
-          tar --extract --file dist/rushkv-*-linux-x86_64.tar.gz --strip-components=2 --wildcards '*/bin/*'
+          for names in x86_64:amd64 aarch64:arm64; do
+            tar --extract --file dist/rushkv-*-linux-"${names%:*}".tar.gz --one-top-level="prebuilt/${names#*:}" \
+              --strip-components=2 --wildcards '*/bin/*'
+          done
           cp dist/rushkv-*-licenses.txt THIRD-PARTY-LICENSES
-          docker build --target prebuilt --tag "$image" .
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-          docker push "$image"
+          docker buildx build --target prebuilt --platform linux/amd64,linux/arm64 --tag "$image" --push .
         env:
           GH_TOKEN: ${{ github.token }}
 

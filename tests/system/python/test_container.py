@@ -12,7 +12,7 @@ import subprocess
 
 import pytest
 
-from harness import REPO, binary, conda_environment, poll, root_copy, run
+from harness import PROGRAMS, REPO, binary, conda_environment, poll, root_copy, run
 
 NAMESPACE = f"rushkv-container-{os.getpid()}"
 INSIDE = ["nsenter", f"--net=/run/netns/{NAMESPACE}"]
@@ -42,8 +42,10 @@ def build(buildah, context):
     crates = os.environ.get("CARGO_HOME", pathlib.Path.home() / ".cargo")
     run(["cargo", "fetch", "--locked"], timeout=600)
     run([*bud, f"--volume={toolchain}:/rust:ro", f"--volume={crates}:/cargo", "-t", "rushkv", context], timeout=3000)
-    for name in ("rushkv", "rushkvctl", "rushkv-cli"):
-        shutil.copy(binary(name), context)
+    prebuilt = context / "prebuilt" / run(["dpkg", "--print-architecture"]).stdout.strip()
+    prebuilt.mkdir(parents=True)
+    for name in PROGRAMS:
+        shutil.copy(binary(name), prebuilt)
     run([*bud, "--target=prebuilt", context], timeout=300)
     return json.loads(run([*buildah, "inspect", "--type=image", "rushkv"]).stdout)["Docker"]["config"]
 
