@@ -11,7 +11,7 @@ COPY console console
 COPY crates crates
 COPY src src
 # "dev" builds several times faster, and runs several times slower.
-ARG MODE=release
+ARG MODE=quick
 RUN make build MODE="$MODE" && rm -r target && strip --strip-debug rushkv rushkvctl rushkv-cli
 
 FROM ${BASE} AS base

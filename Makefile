@@ -4,9 +4,9 @@
 # test-deps` installs.
 
 CARGO ?= cargo
-# release: optimised, like the programs of the packages. dev: unoptimised, builds fastest.
+# dev: unoptimised, builds fastest. quick: optimised. release: with link-time optimisation, as `make release` builds.
 RUN_MODE := $(or $(MODE),dev)
-MODE     ?= release
+MODE     ?= quick
 # Further flags of cargo for development builds and tests. tests/steps.sh sets those of CI.
 RUSHKV_CARGO_FLAGS ?=
 # Number of tests that run side by side.
@@ -34,8 +34,9 @@ BUILT     = $(TARGET)/$(if $(filter dev,$(MODE)),debug,$(MODE))
 # Cargo enables the features that tests need only if it also builds a test or an example. With the small example, a
 # development build is the same as that of `make test`, which then reuses it.
 BUILD_dev     = $(CARGO) build --locked $(RUSHKV_CARGO_FLAGS) --example quickstart $(addprefix --bin ,$(1))
-BUILD_release = $(CARGO) build --locked --release --package rushkv --package rushkv-tools --features jemalloc,s3 $(addprefix --bin ,$(1))
-BUILD         = $(or $(call BUILD_$(MODE),$(1)),$(error MODE is "$(MODE)"; use release or dev))
+BUILD_release = $(CARGO) build --locked --profile $(MODE) --package rushkv --package rushkv-tools --features jemalloc,s3 $(addprefix --bin ,$(1))
+BUILD_quick   = $(BUILD_release)
+BUILD         = $(or $(call BUILD_$(MODE),$(1)),$(error MODE is "$(MODE)"; use dev, quick or release))
 
 RPM_FLAGS := --auto-req builtin
 
@@ -70,7 +71,7 @@ DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables open
 
 help: ## list all commands
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-20s %s\n", $$1, $$2 }'
-	@echo "MODE=dev builds without optimisation, and MODE=release as for the packages."
+	@echo "MODE=dev builds without optimisation, and MODE=release as for a release."
 
 run: MODE := $(RUN_MODE)
 run: build ## build without optimisation, and run one node on localhost:8080 with its data in ./data/node1
@@ -79,7 +80,7 @@ run: build ## build without optimisation, and run one node on localhost:8080 wit
 	@echo "In a browser: http://localhost:8080/"
 	@exec ./rushkv -id=node1 -addr=localhost -port=8080 -data=./data/node1
 
-build: ## build ./rushkv, ./rushkvctl and ./rushkv-cli as for the packages
+build: ## build ./rushkv, ./rushkvctl and ./rushkv-cli with optimisation
 	$(call BUILD,$(BINARIES))
 	@$(call place,$(BINARIES))
 

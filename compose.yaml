@@ -8,7 +8,7 @@ name: rushkv
 x-node: &node
   build:
     context: .
-    args: {MODE: "${MODE:-release}"}
+    args: {MODE: "${MODE:-quick}"}
   restart: unless-stopped
   # A node hands over its leaderships, and writes a checkpoint.
   stop_grace_period: 1m
