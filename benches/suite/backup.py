@@ -1,6 +1,6 @@
 """Measures backups and restores of three nodes.
 
-    make build && benches/run backup    # MIB=1024
+    make build MODE=release && benches/run backup    # MIB=1024
 
 The values have 1 KiB. The backups are encrypted, and go to a directory on tmpfs.
 """

@@ -1,6 +1,6 @@
 """Flips one bit in each kind of file of a stopped node, starts the node, and prints what happens.
 
-    make build && benches/run bit-flips fjall sled    # FLIPS=3 for each kind, SEED=1, NODES=1,3
+    make build MODE=release && benches/run bit-flips fjall sled    # FLIPS=3 for each kind, SEED=1, NODES=1,3
 
 Fails if a read returns a wrong value, if a refused start changes a file, or if `rushkv salvage` omits a record silently.
 """

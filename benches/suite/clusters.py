@@ -123,7 +123,7 @@ def memory_cgroup(name, limit_bytes):
 
 @contextlib.contextmanager
 def rushkv(nodes, variables=(), build=None, site=LOOPBACK):
-    """`variables` are NAME=VALUE for the nodes. `build` is the directory of the programs, if not of `make build`."""
+    """`variables` are NAME=VALUE for the nodes. `build` is the directory of the programs, if not of `make build MODE=release`."""
     program = build / "rushkv" if build else binary("rushkv")
     ctl = build / "rushkvctl" if build else binary("rushkvctl")
     ports = site.ports(nodes)

@@ -1,6 +1,6 @@
 """Compares servers, clients and builds under the same load.
 
-    make build && ETCD=etcd REDIS=redis-server benches/run compare PART ...
+    make build MODE=release && ETCD=etcd REDIS=redis-server benches/run compare PART ...
 
     machine         describe this machine
     one, three      all workloads on one or three nodes, beside etcd; on one node also beside Redis and an echo server

@@ -1,6 +1,6 @@
 """Measures what nodes write to the disk, with values of 1 KiB and default settings.
 
-make build && benches/run disk overwrite receive    # MIB=2048 of data
+make build MODE=release && benches/run disk overwrite receive    # MIB=2048 of data
 MIB=20480 MINUTES=20 benches/run disk large          # leaves only a tenth of MIB free in /var/tmp for some minutes
 """
 

@@ -1,9 +1,9 @@
 """Measures how planned stops and the expiry of a million keys delay other calls.
 
-    make build && benches/run latency stops expiry
+    make build MODE=release && benches/run latency stops expiry
 
 These are system tests, which check their limits on latency only here. They run in the build of `make test`, with the server
-of `make build`. Two slow cores miss the limit for the expiry (docs/decisions/0032-expiry.md).
+of `make build MODE=release`. Two slow cores miss the limit for the expiry (docs/decisions/0032-expiry.md).
 """
 
 import os

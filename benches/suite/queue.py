@@ -1,7 +1,7 @@
 """Measures whether a queue stays fast.
 A worker scans for the first job, and deletes it if it still exists.
 
-    make build && benches/run queue fjall sled    # JOBS=1000000 ROUNDS=7
+    make build MODE=release && benches/run queue fjall sled    # JOBS=1000000 ROUNDS=7
 
 One node finishes JOBS jobs, 100 per scan. The worker then takes single jobs, in turns from that node and from a new one.
 """

@@ -1,6 +1,6 @@
 """Runs YCSB on RushKV and etcd.
 
-    make build && ETCD=/path/to/etcd benches/run ycsb [ROW...]
+    make build MODE=release && ETCD=/path/to/etcd benches/run ycsb [ROW...]
 
 For the rows that need root, start the command with `sudo env PATH="$PATH"`.
 
