@@ -107,10 +107,10 @@ generate: ## update the generated gRPC code and reference pages
 generate-go: ## update the stubs of the Go library (needs Go)
 	clients/go/with-go go -C clients/go/tests run ./generate
 
-# Many quick tests mostly wait, so two more than there are cores can run.
+# Many quick tests mostly wait, so each of the two programs at a time runs two more than there are cores.
 test: THREADS := $(shell echo $$(($(THREADS) + 2)))
 test: ## run the quick tests: all that are not in a module named slow
-	@CARGO=$(CARGO) tests/run -- --quiet --test-threads=$(THREADS) --skip slow::
+	@CARGO=$(CARGO) tests/run --side-by-side --test-threads=$(THREADS) --skip slow::
 
 test-slow: ## run the slow tests, or those whose names contain ONLY
 	@CARGO=$(CARGO) tests/run --tests -- --test-threads=$(THREADS) $(or $(ONLY),slow::)
