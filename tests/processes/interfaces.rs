@@ -248,33 +248,6 @@ async fn check_write(
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn each_write_has_the_same_result_in_all_interfaces() {
-    let mut clients = Clients::start().await;
-    for interface in INTERFACES {
-        for (operation, after_existing, after_missing) in OPERATIONS {
-            for (only_if, if_existing, if_missing) in PRECONDITIONS {
-                check_write(
-                    &mut clients,
-                    interface,
-                    true,
-                    (operation, after_existing),
-                    (only_if, if_existing),
-                )
-                .await;
-                check_write(
-                    &mut clients,
-                    interface,
-                    false,
-                    (operation, after_missing),
-                    (only_if, if_missing),
-                )
-                .await;
-            }
-        }
-    }
-}
-
 /// A condition of a transaction, as each interface writes it.
 struct Condition {
     grpc: condition::Test,
@@ -385,6 +358,37 @@ async fn each_condition_has_the_same_result_in_all_interfaces() {
                 assert_eq!(failed, (!holds).then_some(1), "{case}");
                 sum += u64::from(holds);
                 assert_eq!(clients.get(&counter).await.unwrap().value, sum.to_string(), "{case}");
+            }
+        }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_write_has_the_same_result_in_all_interfaces() {
+        let mut clients = Clients::start().await;
+        for interface in INTERFACES {
+            for (operation, after_existing, after_missing) in OPERATIONS {
+                for (only_if, if_existing, if_missing) in PRECONDITIONS {
+                    check_write(
+                        &mut clients,
+                        interface,
+                        true,
+                        (operation, after_existing),
+                        (only_if, if_existing),
+                    )
+                    .await;
+                    check_write(
+                        &mut clients,
+                        interface,
+                        false,
+                        (operation, after_missing),
+                        (only_if, if_missing),
+                    )
+                    .await;
+                }
             }
         }
     }

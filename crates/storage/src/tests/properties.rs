@@ -172,14 +172,18 @@ fn run(steps: Vec<Step>) {
     );
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(64),
-        ..ProptestConfig::default()
-    })]
+mod slow {
+    use super::*;
 
-    #[test]
-    fn both_engines_behave_like_a_map(steps in prop::collection::vec(step(), 1..80)) {
-        run(steps);
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            cases: std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(64),
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn both_engines_behave_like_a_map(steps in prop::collection::vec(step(), 1..80)) {
+            run(steps);
+        }
     }
 }

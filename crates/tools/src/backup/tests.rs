@@ -463,9 +463,13 @@ async fn check_attacks(attacks: &[Attack]) {
     forged.iter().for_each(|name| assert!(fixture.path(name).exists(), "prune has removed {name}"));
 }
 
-proptest! {
-    #[test]
-    fn a_restore_gives_a_genuine_point_or_fails_and_prune_keeps_one(attacks in prop::collection::vec(Attack::any(), 0..8)) {
-        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(check_attacks(&attacks));
+mod slow {
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_restore_gives_a_genuine_point_or_fails_and_prune_keeps_one(attacks in prop::collection::vec(Attack::any(), 0..8)) {
+            tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(check_attacks(&attacks));
+        }
     }
 }

@@ -644,28 +644,32 @@ impl Model {
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 1024, ..ProptestConfig::default() })]
+mod slow {
+    use super::*;
 
-    #[test]
-    fn every_group_reaches_its_desired_members(
-        start in nodes(),
-        events in prop::collection::vec(event(), 0..200),
-        end in nodes(),
-    ) {
-        let mut model = Model::new(&start);
-        for event in events {
-            model.handle(event);
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 1024, ..ProptestConfig::default() })]
+
+        #[test]
+        fn every_group_reaches_its_desired_members(
+            start in nodes(),
+            events in prop::collection::vec(event(), 0..200),
+            end in nodes(),
+        ) {
+            let mut model = Model::new(&start);
+            for event in events {
+                model.handle(event);
+            }
+            model.set_desired(&end);
+            let rounds = model.settle();
+            let wanted = model.partition.desired();
+            prop_assert!(rounds.is_some(), "{model:?}");
+            let voters: BTreeSet<ReplicaId> = wanted.voters.iter().copied().collect();
+            let members: BTreeSet<ReplicaId> = voters.iter().chain(&wanted.learners).copied().collect();
+            prop_assert_eq!(&model.membership().voters, &vec![voters]);
+            prop_assert_eq!(&model.membership().members, &members);
+            prop_assert_eq!(model.leader, wanted.preferred_leader);
+            prop_assert_eq!(model.partition.holders.replicas.iter().copied().collect::<BTreeSet<_>>(), members);
         }
-        model.set_desired(&end);
-        let rounds = model.settle();
-        let wanted = model.partition.desired();
-        prop_assert!(rounds.is_some(), "{model:?}");
-        let voters: BTreeSet<ReplicaId> = wanted.voters.iter().copied().collect();
-        let members: BTreeSet<ReplicaId> = voters.iter().chain(&wanted.learners).copied().collect();
-        prop_assert_eq!(&model.membership().voters, &vec![voters]);
-        prop_assert_eq!(&model.membership().members, &members);
-        prop_assert_eq!(model.leader, wanted.preferred_leader);
-        prop_assert_eq!(model.partition.holders.replicas.iter().copied().collect::<BTreeSet<_>>(), members);
     }
 }

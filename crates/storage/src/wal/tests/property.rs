@@ -265,17 +265,21 @@ impl World {
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, ..ProptestConfig::default() })]
+mod slow {
+    use super::*;
 
-    #[test]
-    fn after_a_crash_each_log_has_a_state_no_older_than_the_last_acknowledged_one(
-        steps in prop::collection::vec(step(), 1..120),
-        cache_bytes in prop_oneof![Just(0), Just(3000), Just(1 << 20)],
-    ) {
-        let mut world = World::new(cache_bytes);
-        for step in steps {
-            world.run(step);
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn after_a_crash_each_log_has_a_state_no_older_than_the_last_acknowledged_one(
+            steps in prop::collection::vec(step(), 1..120),
+            cache_bytes in prop_oneof![Just(0), Just(3000), Just(1 << 20)],
+        ) {
+            let mut world = World::new(cache_bytes);
+            for step in steps {
+                world.run(step);
+            }
         }
     }
 }
