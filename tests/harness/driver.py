@@ -8,7 +8,7 @@ import sys
 import threading
 from concurrent.futures import Future
 
-from .commands import REPO, WAIT_MAX
+from .commands import REPO, WAIT_MAX, Failed
 
 DRIVERS = {
     "rust": [os.environ.get("RUSHKV_RUST_DRIVER", REPO / "target/debug/examples/scenario_driver")],
@@ -27,6 +27,8 @@ class Driver:
     """One client in a process of its own. Any thread can use it."""
 
     def __init__(self, library, url):
+        if not os.path.exists(DRIVERS[library][0]):
+            raise Failed(f"{DRIVERS[library][0]} does not exist; run make test-clients QUICK=1")
         env = {**os.environ, "RUSHKV_URL": url}
         self.process = subprocess.Popen(
             DRIVERS[library], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env
