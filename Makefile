@@ -70,7 +70,7 @@ DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables open
 .PHONY: test-generated test-system simulate fuzz lint lint-python deny fmt book deb rpm stage release clean
 
 help: ## list all commands
-	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-20s %s\n", $$1, $$2 }'
+	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-22s %s\n", $$1, $$2 }'
 	@echo "MODE=dev builds without optimisation, and MODE=release as for a release."
 
 run: MODE := $(RUN_MODE)
@@ -210,7 +210,7 @@ rpm: stage $(CARGO_GENERATE_RPM) ## build the .rpm into target/packages
 	$(CARGO_GENERATE_RPM) $(RPM_FLAGS) --payload-compress gzip --output $(PACKAGES)/
 	@ls $(PACKAGES)/*.rpm
 
-release: $(RELEASE_TOOLS) ## build all files of a release into dist/, for x86-64 and Arm (needs micromamba and make test-deps)
+release: $(RELEASE_TOOLS) ## build all files of a release into dist/, for x86-64 and Arm (needs x86-64, micromamba and make test-deps)
 	PATH=$(subst $() ,:,$(dir $(RELEASE_TOOLS))):$$PATH CARGO=$(CARGO) packaging/release/build
 
 # Builds the tools from the registry at an exact version. This happens once and takes some minutes for each.
