@@ -47,7 +47,7 @@ fn run_replayable(scenario: Scenario, seed: u64, verbose: bool) -> Summary {
     ran.unwrap_or_else(|violation| {
         let text = message_of(&*violation);
         panic!(
-            "seed {seed}: {text}\nTo replay it: RUSHKV_SIM_SEED={seed} cargo test --lib \
+            "seed {seed}: {text}\nTo replay it: RUSHKV_SIM_SEED={seed} cargo test --tests \
              simulation::tests::{} -- --nocapture",
             scenario.test
         )
