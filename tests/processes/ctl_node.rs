@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use rushkv_testkit::time_limits::scaled;
 use rushkv_testkit::tools::{Node, START_TIMEOUT, cli, ctl, ok, parts};
 use serde_json::Value;
 
@@ -16,7 +17,7 @@ fn single_node_cluster_is_described() {
 
     // The node serves each partition as soon as it becomes the leader, but may not lead all of them yet.
     let started = Instant::now();
-    while !ctl(&node, &["cluster", "health"]).status.success() && started.elapsed() < START_TIMEOUT {}
+    while !ctl(&node, &["cluster", "health"]).status.success() && started.elapsed() < scaled(START_TIMEOUT) {}
     assert!(ok(ctl(&node, &["cluster", "health"])).starts_with("healthy"));
     let info = json(&ok(ctl(&node, &["cluster", "info", "-o", "json"])));
     assert_eq!((&info["leader"], &info["node_count"]), (&"node1".into(), &1.into()), "{info}");
@@ -103,7 +104,7 @@ fn a_drained_node_is_healthy() {
     assert!(exit == 5 && out.contains("still leads"), "{exit}: {out}{err}");
     let (exit, out, _) = parts(ctl(&node, &["cluster", "restart-check"]));
     assert!(exit == 5 && out.contains("node1 must keep running"), "{exit}: {out}");
-    while !ctl(&node, &["cluster", "health"]).status.success() && started.elapsed() < START_TIMEOUT {}
+    while !ctl(&node, &["cluster", "health"]).status.success() && started.elapsed() < scaled(START_TIMEOUT) {}
     let health = ok(ctl(&node, &["cluster", "health", "-o", "plain"]));
     assert!(health.contains("NODE_DRAINED"), "{health}");
     assert_eq!(ok(ctl(&node, &["node", "undrain", "node1"])), "node1 can lead partitions again\n");

@@ -12,6 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::transport::{Channel, Endpoint};
 
 pub use crate::ports::{HTTP_OFFSET, free_port};
+use crate::time_limits::scaled;
 
 /// Environment variable that names the secret file.
 pub const SECRET_FILE: &str = "RUSHKV__SECURITY__SECRET_FILE";
@@ -300,7 +301,7 @@ impl Daemon {
                 {
                     return started.elapsed();
                 }
-                answer if started.elapsed() > START_TIMEOUT => {
+                answer if started.elapsed() > scaled(START_TIMEOUT) => {
                     panic!("the daemon does not serve: {answer:?}\n{}", self.log())
                 }
                 _ => {}

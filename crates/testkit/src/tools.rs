@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::ports::free_port;
 use crate::program;
+use crate::time_limits::scaled;
 
 /// Time limit for a newly started node to respond.
 pub const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -56,7 +57,7 @@ impl Node {
             let process = self.process.as_mut().expect("started above");
             let ended = process.try_wait().expect("the process is a child");
             assert!(
-                ended.is_none() && since.elapsed() < START_TIMEOUT,
+                ended.is_none() && since.elapsed() < scaled(START_TIMEOUT),
                 "no response: {ended:?}\n{}",
                 self.log()
             );
