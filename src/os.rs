@@ -1,5 +1,6 @@
 //! All that depends on the operating system. The portable variants are for development on macOS.
 
+use std::fs;
 use std::os::unix::net::SocketAddr;
 
 /// Whether the daemon's allocator is jemalloc.
@@ -7,6 +8,40 @@ pub const HAS_JEMALLOC: bool = cfg!(all(feature = "jemalloc", target_os = "linux
 
 /// The limit on open files if there is no hard limit. macOS then refuses a higher one, and Linux always has a hard limit.
 pub const OPEN_FILES_MAX: u64 = 10_240;
+
+/// The running program, even if its file was replaced. Only Linux has this path.
+pub const RUNNING_PROGRAM: &str = "/proc/self/exe";
+
+/// Where cgroups are mounted.
+pub const CGROUP_MOUNT: &str = "/sys/fs/cgroup";
+
+/// Returns the cgroups of this process, one per line. The text is empty on a system without cgroups.
+pub fn cgroups() -> String {
+    fs::read_to_string("/proc/self/cgroup").unwrap_or_default()
+}
+
+/// The resources that this process uses. All are 0 on a system without `/proc`.
+pub struct Usage {
+    pub open_files: u64,
+    pub virtual_bytes: u64,
+    pub resident_bytes: u64,
+    pub threads: u64,
+}
+
+pub fn usage() -> Usage {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let field = |name: &str| -> u64 {
+        let rest = status.lines().find_map(|line| line.strip_prefix(name));
+        rest.and_then(|rest| rest.split_whitespace().next()?.parse().ok()).unwrap_or(0)
+    };
+    Usage {
+        // Don't count the descriptor that reads the directory.
+        open_files: fs::read_dir("/proc/self/fd").map_or(0, |files| files.skip(1).count() as u64),
+        virtual_bytes: field("VmSize:") * 1024,
+        resident_bytes: field("VmRSS:") * 1024,
+        threads: field("Threads:"),
+    }
+}
 
 /// Returns the size of the machine's memory. It does not come from `/proc/meminfo`, which the systemd unit hides.
 #[allow(unsafe_code)] // sysconf takes no pointer, and has no precondition

@@ -82,7 +82,7 @@ pub fn reexec(variables: &[(&str, &str)]) -> std::io::Error {
     // Run the program by its path, so that the process keeps its name. If an upgrade has replaced the file, run the
     // executable of the current process instead.
     let program = std::env::current_exe().ok().filter(|path| path.is_file());
-    let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+    let mut command = Command::new(program.unwrap_or_else(|| crate::os::RUNNING_PROGRAM.into()));
     if let Some(name) = args.next() {
         command.arg0(name);
     }

@@ -4,7 +4,6 @@
 //! out the collector of the crate `prometheus`. It takes the start time from `/proc/stat`, and would report 0, so the
 //! alert for restarts would never fire. It also counts CPU time in whole seconds.
 
-use std::fs;
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -44,20 +43,18 @@ fn measure() -> Vec<Box<dyn Collector>> {
     let cpu = Counter::new("process_cpu_seconds_total", "Total user and system CPU time spent in seconds.")
         .expect(VALID);
     cpu.inc_by(cpu_time.as_secs_f64());
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    // Don't count the descriptor that reads the directory.
-    let open_files = fs::read_dir("/proc/self/fd").map_or(0, |files| files.count().saturating_sub(1));
+    let usage = crate::os::usage();
     let gauges = [
-        ("process_open_fds", "Number of open file descriptors.", open_files as u64),
+        ("process_open_fds", "Number of open file descriptors.", usage.open_files),
         (
             "process_max_fds",
             "Maximum number of open file descriptors.",
             getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
         ),
-        ("process_virtual_memory_bytes", "Virtual memory size in bytes.", field(&status, "VmSize:") * 1024),
-        ("process_resident_memory_bytes", "Resident memory size in bytes.", field(&status, "VmRSS:") * 1024),
+        ("process_virtual_memory_bytes", "Virtual memory size in bytes.", usage.virtual_bytes),
+        ("process_resident_memory_bytes", "Resident memory size in bytes.", usage.resident_bytes),
         ("process_start_time_seconds", "Start time of the process since unix epoch in seconds.", *STARTED),
-        ("process_threads", "Number of OS threads in the process.", field(&status, "Threads:")),
+        ("process_threads", "Number of OS threads in the process.", usage.threads),
     ];
     let mut metrics: Vec<Box<dyn Collector>> = vec![Box::new(cpu)];
     for (name, help, value) in gauges {
@@ -66,12 +63,6 @@ fn measure() -> Vec<Box<dyn Collector>> {
         metrics.push(Box::new(gauge));
     }
     metrics
-}
-
-/// Returns the number after `name` in the contents of `/proc/self/status`, or 0 if there is none.
-fn field(status: &str, name: &str) -> u64 {
-    let rest = status.lines().find_map(|line| line.strip_prefix(name));
-    rest.and_then(|rest| rest.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(target_os = "linux")]

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::limits::{REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, SCANS_MAX};
-use crate::{storage, transport};
+use crate::{os, storage, transport};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -142,10 +142,8 @@ impl Default for Memory {
 /// Returns the memory that this process may use, in bytes: the lowest limit of its cgroups, or the machine's memory if
 /// that is lower.
 pub fn limit() -> u64 {
-    let machine_bytes = crate::os::memory_bytes();
-    // If the file can't be read, the kernel has no cgroups.
-    let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    cgroup_limit(&cgroups, Path::new("/sys/fs/cgroup"))
+    let machine_bytes = os::memory_bytes();
+    cgroup_limit(&os::cgroups(), Path::new(os::CGROUP_MOUNT))
         .map_or(machine_bytes, |limit| limit.min(machine_bytes))
 }
 
