@@ -31,28 +31,21 @@ def run(argv, timeout=60, ok=(0,), stdin=None, cwd=REPO, env=None):
     `ok` contains the expected exit codes, or is None to accept any. Other exit codes raise `Failed`.
     """
     argv = [str(part) for part in argv]
-    with subprocess.Popen(
-        argv,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        errors="replace",
-        cwd=cwd,
-        env={**os.environ, **(env or {})},
-        start_new_session=True,
-    ) as process:
-        try:
-            output = process.communicate(stdin, timeout)
-        except BaseException as error:
-            # The whole group, or the children of make or of a shell would keep running.
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            if not isinstance(error, subprocess.TimeoutExpired):
-                raise
-            seen = (error.stdout or b"") + (error.stderr or b"")
-            raise Failed(f"{' '.join(argv)}: not finished after {timeout} s\n{seen[-2000:]!r}") from None
-    done = subprocess.CompletedProcess(argv, process.returncode, *output)
+    try:
+        done = subprocess.run(
+            argv,
+            input=stdin if stdin is not None else "",
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=timeout,
+            cwd=cwd,
+            env={**os.environ, **(env or {})},
+            check=False,
+        )
+    except subprocess.TimeoutExpired as late:
+        seen = (late.stdout or b"") + (late.stderr or b"")
+        raise Failed(f"{' '.join(argv)}: not finished after {timeout} s\n{seen[-2000:]!r}") from None
     if ok is not None and done.returncode not in ok:
         raise Failed(f"{' '.join(argv)}: exit code {done.returncode}\n{done.stdout[-3000:]}{done.stderr[-3000:]}")
     return done
