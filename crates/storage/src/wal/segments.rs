@@ -7,7 +7,7 @@
 //! is written for the first time, the fsync also has to commit the file system's journal. On ext4, writing 300 bytes
 //! with fdatasync took 283 us when the file had to grow, 265 us after fallocate, and 179 us over existing zeros (median
 //! of 1500 writes, each in its own page). Writing 64 MiB of zeros takes 30 to 60 ms, so it is done in steps while the
-//! previous segment fills up.
+//! previous segment fills up. A start does not wait for that: unless there is a spare file, it begins with a short segment.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,8 +25,11 @@ use super::{Failed, io_failure};
 /// Number of zero bytes that are written and fsynced in one step while a segment is prepared. A step takes less than 1 ms.
 const ZERO_STEP_BYTES: usize = 512 * 1024;
 
-/// The size of a step if the segment is needed now: at a start, or while the disk is low. Small steps would only add fsyncs.
+/// The size of a step if the segment is needed now, for example because the disk was low. Small steps would only add fsyncs.
 const URGENT_STEP_BYTES: usize = 16 * 1024 * 1024;
+
+/// The size of the segment with which a start begins if there is no spare file.
+const FIRST_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Maximum number of spare files that are kept for new segments; others are deleted.
 pub(super) const SPARES_MAX: usize = 2;
@@ -178,7 +181,7 @@ impl Segments {
         self.used.len()
     }
 
-    /// Durably starts a segment with room for `room` bytes of batches.
+    /// Durably starts a segment with room for `room` bytes of batches. At a start, no batch is waiting, and `room` is 0.
     pub(super) fn start_segment(
         &mut self,
         room: u64,
@@ -191,9 +194,9 @@ impl Segments {
         let needed = (SEGMENT_HEADER_BYTES as u64 + room).next_multiple_of(SEGMENT_HEADER_BYTES as u64);
         let spare = if needed > self.segment_bytes {
             // The batch does not fit into a segment of the usual size, so create a larger one.
-            let file = self.create()?;
-            self.zero(&file, 0, needed)?;
-            Spare { path: self.dir.join(NEW_NAME), file, bytes: needed }
+            self.create_zeroed(needed)?
+        } else if room == 0 && !self.has_spare() && FIRST_SEGMENT_BYTES < self.segment_bytes {
+            self.create_zeroed(FIRST_SEGMENT_BYTES)?
         } else {
             while self.spares.is_empty() {
                 self.prepare_step(URGENT_STEP_BYTES)?;
@@ -230,18 +233,24 @@ impl Segments {
         !self.spares.is_empty()
     }
 
-    /// Prepares the next segment during the second half of the active one, which has `left` bytes of room. A step after every
-    /// batch would slow down many small batches in a row.
-    pub(super) fn prepare(&mut self, left: u64) -> Result<(), Failed> {
-        let due = self.segment_bytes.saturating_sub(2 * left);
+    /// Prepares the next segment during the second half of the active one, which has room for `left` of its `size`
+    /// bytes. A step after every batch would slow down many small batches in a row.
+    pub(super) fn prepare(&mut self, size: u64, left: u64) -> Result<(), Failed> {
+        // The next segment has to be complete when the active one is full, even if that is shorter.
+        let size = size.min(self.segment_bytes);
+        let due = size.saturating_sub(2 * left) * self.segment_bytes / size;
         // A late release leaves a partly prepared file behind. That is worth keeping only while releases stay late.
         if due == 0 && self.has_spare() && self.preparing.take().is_some() {
             let path = self.dir.join(NEW_NAME);
             let removed = self.progress.disk_call(|| self.fs.remove(&path));
             removed.map_err(|error| io_failure("remove", &path, error))?;
         }
-        while !self.has_spare() && self.preparing.as_ref().map_or(0, |it| it.zeroed) < due {
-            self.prepare_step(ZERO_STEP_BYTES)?;
+        while !self.has_spare() {
+            let missing = due.saturating_sub(self.preparing.as_ref().map_or(0, |preparing| preparing.zeroed));
+            if missing == 0 {
+                break;
+            }
+            self.prepare_step((missing as usize).next_multiple_of(ZERO_STEP_BYTES).min(URGENT_STEP_BYTES))?;
         }
         Ok(())
     }
@@ -262,6 +271,13 @@ impl Segments {
             self.update_sizes();
         }
         Ok(())
+    }
+
+    /// Returns a file of an unusual size.
+    fn create_zeroed(&mut self, bytes: u64) -> Result<Spare, Failed> {
+        let file = self.create()?;
+        self.zero(&file, 0, bytes)?;
+        Ok(Spare { path: self.dir.join(NEW_NAME), file, bytes })
     }
 
     fn create(&mut self) -> Result<Arc<dyn File>, Failed> {

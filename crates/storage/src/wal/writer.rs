@@ -312,7 +312,7 @@ impl Writer {
         self.shared.metrics.cached_bytes.set(self.cache.used() as i64);
         let is_disk_low = self.shared.is_disk_low();
         if !is_disk_low {
-            self.segments.prepare(self.active.bytes - self.at)?;
+            self.segments.prepare(self.active.bytes, self.active.bytes - self.at)?;
         }
         self.maintain()?;
         if is_disk_low { self.segments.remove_spares() } else { Ok(()) }

@@ -262,3 +262,26 @@ fn a_start_does_not_wait_for_an_fsync_per_small_step() {
     };
     assert_eq!(syncs(4 << 20), syncs(32 << 10));
 }
+
+#[test]
+fn a_start_begins_with_a_short_segment_and_prepares_the_next_one_in_time() {
+    const MIB: u64 = 1 << 20;
+    let dir = tempfile::tempdir().unwrap();
+    let options = || Options { segment_bytes: 12 * MIB, ..Options::new(dir.path()) };
+    let size = |name: &str| std::fs::metadata(dir.path().join(name)).map_or(0, |file| file.len());
+    let payload = "x".repeat(MIB as usize);
+    let entries: Vec<Entry> = (1..=4).map(|index| entry(1, index, &payload)).collect();
+
+    let wal = Wal::open(options(), metrics()).unwrap();
+    let log = wal.log(key(1));
+    let append_and_prepare = |at: usize| {
+        append(&log, &entries[at..=at]);
+        settle(&wal);
+    };
+    append_and_prepare(0);
+    assert_eq!((size("0000000000000001.wal"), size("next.new")), (4 * MIB, 0));
+    (1..3).for_each(append_and_prepare);
+    assert!(size("next.new") >= 6 * MIB, "half of the second half is used");
+    append_and_prepare(3);
+    assert_eq!(size("0000000000000002.wal"), 12 * MIB);
+}
