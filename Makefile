@@ -188,7 +188,7 @@ ledger: ## print the results of all runs of make torture
 simulate: ## run SEEDS (500) simulated clusters per scenario, starting with seed FROM (1)
 	RUSHKV_SIM_SEEDS=$(or $(SEEDS),500) RUSHKV_SIM_FROM=$(or $(FROM),1) \
 		$(CARGO) test --package rushkv --locked --profile simulate --lib -- --nocapture \
-		simulation::tests::seeds slow::healing_seeds slow::watch_seeds split_seeds zone_seeds \
+		slow::seeds slow::healing_seeds slow::watch_seeds split_seeds zone_seeds \
 		slow::transaction_seeds forgetting_seeds
 
 # Coverage needs compiler flags that a stable compiler accepts only with RUSTC_BOOTSTRAP. Sanitizers are disabled,

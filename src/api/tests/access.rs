@@ -95,144 +95,6 @@ fn write(operation: v1::write_operation::Operation) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
-    use v1::write_operation::Operation;
-    let dir = tempfile::tempdir().unwrap();
-    let [reader, expired, revoked, foreign] = [(); 4].map(|()| Token::generate().unwrap());
-    let everything = ["read,write *", "monitor,admin"];
-    let known =
-        || [user("reader", &["read app/*"], &reader, None), user("late", &everything, &expired, Some(1))];
-    let [first, second] = known();
-    let users = index([first, second, user("former", &everything, &revoked, None)]);
-    let (server, tls) = start(dir.path(), None, users).await;
-    let mut former = KvClient::new(client_channel(&tls, server.address).await);
-    former.put(with_token(put("app/1", "v"), &revoked)).await.unwrap();
-    server.node.tokens.send_replace(index(known()));
-    let channel = client_channel(&tls, server.address).await;
-    let records = server.node.records.lock().clone();
-    // A connection without a valid token would be closed after a few of the following calls.
-    let get = v1::GetRequest { key: "app/1".into(), consistency: 0 };
-    KvClient::new(channel.clone()).get(with_token(get, &reader)).await.unwrap();
-
-    let with_header = |header: &str| {
-        let mut request = Request::new(Vec::new());
-        request.metadata_mut().insert("authorization", header.parse().unwrap());
-        request
-    };
-    for Method { path, right, .. } in METHODS {
-        let (code, reason) = match right {
-            Right::Anyone => continue,
-            Right::Nodes => (Code::PermissionDenied, "PERMISSION_DENIED"),
-            Right::AnyUser
-            | Right::Keys
-            | Right::Monitor
-            | Right::Admin
-            | Right::ChangeUsers
-            | Right::Backup => (Code::Unauthenticated, "UNAUTHENTICATED"),
-        };
-        for (name, request) in [
-            ("no token", Request::new(Vec::new())),
-            ("no bearer token", with_header("Basic cmVhZGVyOnBhc3N3b3Jk")),
-            ("not a token", with_header("Bearer token")),
-            ("expired", with_token(Vec::new(), &expired)),
-            ("revoked", with_token(Vec::new(), &revoked)),
-            ("of another cluster", with_token(Vec::new(), &foreign)),
-        ] {
-            let status = call(&channel, path, request).await.expect_err(name);
-            assert_status(&status, code, reason, "no");
-            assert!(!status.message().contains("rushkv-token-"), "{status:?}");
-        }
-        if !matches!(right, Right::AnyUser | Right::Keys) {
-            let status = call(&channel, path, with_token(Vec::new(), &reader)).await.unwrap_err();
-            assert_status(&status, Code::PermissionDenied, "PERMISSION_DENIED", "no");
-        }
-    }
-
-    let delete = v1::DeleteRequest { key: "app/1".into(), ..Default::default() };
-    let touch = v1::TouchRequest { key: "app/1".into(), ttl_ms: 1, ..Default::default() };
-    let add = v1::AddRequest { key: "app/1".into(), delta: 1, ..Default::default() };
-    let keys = vec!["app/1".into(), "other".into()];
-    let beyond = v1::ScanRequest { start: "app/".into(), end: "app0\0".into(), ..Default::default() };
-    let calls = [
-        ("/rushkv.v1.Kv/Put", put("app/1", "w").encode_to_vec()),
-        ("/rushkv.v1.Kv/Delete", delete.encode_to_vec()),
-        ("/rushkv.v1.Kv/Touch", touch.encode_to_vec()),
-        ("/rushkv.v1.Kv/BatchWrite", write(Operation::Put(put("app/1", "w")))),
-        ("/rushkv.v1.Kv/BatchWrite", write(Operation::Delete(delete))),
-        ("/rushkv.v1.Kv/BatchWrite", write(Operation::Touch(touch))),
-        ("/rushkv.v1.Kv/Add", add.encode_to_vec()),
-        ("/rushkv.v1.Kv/BatchWrite", write(Operation::Add(add))),
-        ("/rushkv.v1.Kv/Get", v1::GetRequest { key: "other".into(), consistency: 0 }.encode_to_vec()),
-        ("/rushkv.v1.Kv/BatchGet", v1::BatchGetRequest { keys, consistency: 0 }.encode_to_vec()),
-        ("/rushkv.v1.Kv/Scan", beyond.encode_to_vec()),
-        (
-            "/rushkv.v1.Kv/Txn",
-            crate::kv::Txn::default()
-                .otherwise(crate::kv::Write::delete("app/1"))
-                .to_wire(None)
-                .encode_to_vec(),
-        ),
-        ("/rushkv.v1.Kv/Watch", v1::WatchRequest::default().encode_to_vec()),
-    ];
-    // Another test covers pipelines.
-    for Method { path, .. } in METHODS.iter().filter(|method| method.path.starts_with("/rushkv.v1.Kv/")) {
-        let is_tested = path.ends_with("/Pipeline") || calls.iter().any(|(tested, _)| tested == path);
-        assert!(is_tested, "add {path} to the calls");
-    }
-    for (path, message) in calls {
-        let status = call(&channel, path, with_token(message, &reader)).await.expect_err(path);
-        assert_status(&status, Code::PermissionDenied, "PERMISSION_DENIED", "no");
-        assert!(status.message().contains("the user reader may not"), "{status:?}");
-        assert!(status.message().contains("run: rushkvctl user allow reader --add '"), "{status:?}");
-    }
-    // The original calls report errors in the response.
-    let message = original::PutRequest { key: "app/1".into(), value: "w".into() }.encode_to_vec();
-    let answer = call(&channel, "/rushkv.RushKV/Put", with_token(message, &reader)).await.unwrap();
-    let answer = original::PutResponse::decode(answer).unwrap();
-    assert!(!answer.success && answer.error.starts_with("PERMISSION_DENIED: "), "{answer:?}");
-    let message = original::DeleteRequest { key: "app/1".into() }.encode_to_vec();
-    let answer = call(&channel, "/rushkv.RushKV/Delete", with_token(message, &reader)).await.unwrap();
-    let answer = original::DeleteResponse::decode(answer).unwrap();
-    assert!(!answer.success && answer.error.starts_with("PERMISSION_DENIED: "), "{answer:?}");
-
-    let data = crate::api::http::ROUTES.map(|(verb, path, name)| match path {
-        "/v1/value" | "/v1/add" | "/v1/touch" => (format!("{verb} {path}?key=other"), name),
-        _ => (format!("{verb} {}", path.replace("{*key}", "other")), name),
-    });
-    let administrative =
-        METHODS.iter().filter(|it| matches!(it.right, Right::Monitor | Right::Admin | Right::ChangeUsers));
-    let administrative = administrative
-        .filter(|it| it.path.contains(".v1.") && !it.path.contains(".Backup/"))
-        .map(|it| (format!("POST /v1/rpc/{}", &it.path["/rushkv.v1.".len()..]), ""));
-    for (route, name) in data.into_iter().chain(administrative) {
-        let body = match name {
-            "Touch" => r#"{"ttl":"1s"}"#,
-            "BatchGet" => r#"{"keys":["app/1","other"]}"#,
-            "BatchWrite" => r#"{"operations":[{"delete":{"key":"app/1"}}]}"#,
-            "Txn" => r#"{"otherwise":[{"delete":{"key":"app/1"}}]}"#,
-            _ => "",
-        };
-        for (token, status) in
-            [(None, "401"), (Some(&expired), "401"), (Some(&revoked), "401"), (Some(&reader), "403")]
-        {
-            assert_eq!(over_http(&server, &route, token, body, async {}).await, status, "{route}");
-        }
-    }
-    assert_eq!(over_http(&server, "GET /v1/kv/app/1", Some(&reader), "", async {}).await, "200");
-
-    let forwarded = with_token(Vec::new(), &reader);
-    let status = call(&channel, "/rushkv.v1.Peer/Forward", forwarded).await.unwrap_err();
-    assert_status(&status, Code::PermissionDenied, "PERMISSION_DENIED", "no");
-
-    assert_eq!(*server.node.records.lock(), records, "a rejected call had an effect");
-    for reason in ["no_token", "invalid_token", "expired_token", "not_allowed", "not_a_node"] {
-        assert!(server.sample(&["rushkv_grpc_access_denied_total{", reason]) > 0.0, "{reason}");
-    }
-    let get = v1::GetRequest { key: "app/1".into(), consistency: 0 };
-    KvClient::new(channel).get(with_token(get, &reader)).await.unwrap();
-}
-
-#[tokio::test]
 async fn an_isolated_node_does_not_reject_tokens_that_may_be_new() {
     let dir = tempfile::tempdir().unwrap();
     let [known, new] = [(); 2].map(|()| Token::generate().unwrap());
@@ -569,5 +431,148 @@ async fn the_socket_for_backups_gives_no_other_right() {
         let response = call(&channel, method.path, Request::new(Vec::new())).await;
         let is_denied = response.is_err_and(|status| status.code() == Code::PermissionDenied);
         assert_eq!(is_denied, method.right != Right::Backup, "{}", method.path);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
+        use v1::write_operation::Operation;
+        let dir = tempfile::tempdir().unwrap();
+        let [reader, expired, revoked, foreign] = [(); 4].map(|()| Token::generate().unwrap());
+        let everything = ["read,write *", "monitor,admin"];
+        let known =
+            || [user("reader", &["read app/*"], &reader, None), user("late", &everything, &expired, Some(1))];
+        let [first, second] = known();
+        let users = index([first, second, user("former", &everything, &revoked, None)]);
+        let (server, tls) = start(dir.path(), None, users).await;
+        let mut former = KvClient::new(client_channel(&tls, server.address).await);
+        former.put(with_token(put("app/1", "v"), &revoked)).await.unwrap();
+        server.node.tokens.send_replace(index(known()));
+        let channel = client_channel(&tls, server.address).await;
+        let records = server.node.records.lock().clone();
+        // A connection without a valid token would be closed after a few of the following calls.
+        let get = v1::GetRequest { key: "app/1".into(), consistency: 0 };
+        KvClient::new(channel.clone()).get(with_token(get, &reader)).await.unwrap();
+
+        let with_header = |header: &str| {
+            let mut request = Request::new(Vec::new());
+            request.metadata_mut().insert("authorization", header.parse().unwrap());
+            request
+        };
+        for Method { path, right, .. } in METHODS {
+            let (code, reason) = match right {
+                Right::Anyone => continue,
+                Right::Nodes => (Code::PermissionDenied, "PERMISSION_DENIED"),
+                Right::AnyUser
+                | Right::Keys
+                | Right::Monitor
+                | Right::Admin
+                | Right::ChangeUsers
+                | Right::Backup => (Code::Unauthenticated, "UNAUTHENTICATED"),
+            };
+            for (name, request) in [
+                ("no token", Request::new(Vec::new())),
+                ("no bearer token", with_header("Basic cmVhZGVyOnBhc3N3b3Jk")),
+                ("not a token", with_header("Bearer token")),
+                ("expired", with_token(Vec::new(), &expired)),
+                ("revoked", with_token(Vec::new(), &revoked)),
+                ("of another cluster", with_token(Vec::new(), &foreign)),
+            ] {
+                let status = call(&channel, path, request).await.expect_err(name);
+                assert_status(&status, code, reason, "no");
+                assert!(!status.message().contains("rushkv-token-"), "{status:?}");
+            }
+            if !matches!(right, Right::AnyUser | Right::Keys) {
+                let status = call(&channel, path, with_token(Vec::new(), &reader)).await.unwrap_err();
+                assert_status(&status, Code::PermissionDenied, "PERMISSION_DENIED", "no");
+            }
+        }
+
+        let delete = v1::DeleteRequest { key: "app/1".into(), ..Default::default() };
+        let touch = v1::TouchRequest { key: "app/1".into(), ttl_ms: 1, ..Default::default() };
+        let add = v1::AddRequest { key: "app/1".into(), delta: 1, ..Default::default() };
+        let keys = vec!["app/1".into(), "other".into()];
+        let beyond = v1::ScanRequest { start: "app/".into(), end: "app0\0".into(), ..Default::default() };
+        let calls = [
+            ("/rushkv.v1.Kv/Put", put("app/1", "w").encode_to_vec()),
+            ("/rushkv.v1.Kv/Delete", delete.encode_to_vec()),
+            ("/rushkv.v1.Kv/Touch", touch.encode_to_vec()),
+            ("/rushkv.v1.Kv/BatchWrite", write(Operation::Put(put("app/1", "w")))),
+            ("/rushkv.v1.Kv/BatchWrite", write(Operation::Delete(delete))),
+            ("/rushkv.v1.Kv/BatchWrite", write(Operation::Touch(touch))),
+            ("/rushkv.v1.Kv/Add", add.encode_to_vec()),
+            ("/rushkv.v1.Kv/BatchWrite", write(Operation::Add(add))),
+            ("/rushkv.v1.Kv/Get", v1::GetRequest { key: "other".into(), consistency: 0 }.encode_to_vec()),
+            ("/rushkv.v1.Kv/BatchGet", v1::BatchGetRequest { keys, consistency: 0 }.encode_to_vec()),
+            ("/rushkv.v1.Kv/Scan", beyond.encode_to_vec()),
+            (
+                "/rushkv.v1.Kv/Txn",
+                crate::kv::Txn::default()
+                    .otherwise(crate::kv::Write::delete("app/1"))
+                    .to_wire(None)
+                    .encode_to_vec(),
+            ),
+            ("/rushkv.v1.Kv/Watch", v1::WatchRequest::default().encode_to_vec()),
+        ];
+        // Another test covers pipelines.
+        for Method { path, .. } in METHODS.iter().filter(|method| method.path.starts_with("/rushkv.v1.Kv/")) {
+            let is_tested = path.ends_with("/Pipeline") || calls.iter().any(|(tested, _)| tested == path);
+            assert!(is_tested, "add {path} to the calls");
+        }
+        for (path, message) in calls {
+            let status = call(&channel, path, with_token(message, &reader)).await.expect_err(path);
+            assert_status(&status, Code::PermissionDenied, "PERMISSION_DENIED", "no");
+            assert!(status.message().contains("the user reader may not"), "{status:?}");
+            assert!(status.message().contains("run: rushkvctl user allow reader --add '"), "{status:?}");
+        }
+        // The original calls report errors in the response.
+        let message = original::PutRequest { key: "app/1".into(), value: "w".into() }.encode_to_vec();
+        let answer = call(&channel, "/rushkv.RushKV/Put", with_token(message, &reader)).await.unwrap();
+        let answer = original::PutResponse::decode(answer).unwrap();
+        assert!(!answer.success && answer.error.starts_with("PERMISSION_DENIED: "), "{answer:?}");
+        let message = original::DeleteRequest { key: "app/1".into() }.encode_to_vec();
+        let answer = call(&channel, "/rushkv.RushKV/Delete", with_token(message, &reader)).await.unwrap();
+        let answer = original::DeleteResponse::decode(answer).unwrap();
+        assert!(!answer.success && answer.error.starts_with("PERMISSION_DENIED: "), "{answer:?}");
+
+        let data = crate::api::http::ROUTES.map(|(verb, path, name)| match path {
+            "/v1/value" | "/v1/add" | "/v1/touch" => (format!("{verb} {path}?key=other"), name),
+            _ => (format!("{verb} {}", path.replace("{*key}", "other")), name),
+        });
+        let administrative = METHODS
+            .iter()
+            .filter(|it| matches!(it.right, Right::Monitor | Right::Admin | Right::ChangeUsers));
+        let administrative = administrative
+            .filter(|it| it.path.contains(".v1.") && !it.path.contains(".Backup/"))
+            .map(|it| (format!("POST /v1/rpc/{}", &it.path["/rushkv.v1.".len()..]), ""));
+        for (route, name) in data.into_iter().chain(administrative) {
+            let body = match name {
+                "Touch" => r#"{"ttl":"1s"}"#,
+                "BatchGet" => r#"{"keys":["app/1","other"]}"#,
+                "BatchWrite" => r#"{"operations":[{"delete":{"key":"app/1"}}]}"#,
+                "Txn" => r#"{"otherwise":[{"delete":{"key":"app/1"}}]}"#,
+                _ => "",
+            };
+            for (token, status) in
+                [(None, "401"), (Some(&expired), "401"), (Some(&revoked), "401"), (Some(&reader), "403")]
+            {
+                assert_eq!(over_http(&server, &route, token, body, async {}).await, status, "{route}");
+            }
+        }
+        assert_eq!(over_http(&server, "GET /v1/kv/app/1", Some(&reader), "", async {}).await, "200");
+
+        let forwarded = with_token(Vec::new(), &reader);
+        let status = call(&channel, "/rushkv.v1.Peer/Forward", forwarded).await.unwrap_err();
+        assert_status(&status, Code::PermissionDenied, "PERMISSION_DENIED", "no");
+
+        assert_eq!(*server.node.records.lock(), records, "a rejected call had an effect");
+        for reason in ["no_token", "invalid_token", "expired_token", "not_allowed", "not_a_node"] {
+            assert!(server.sample(&["rushkv_grpc_access_denied_total{", reason]) > 0.0, "{reason}");
+        }
+        let get = v1::GetRequest { key: "app/1".into(), consistency: 0 };
+        KvClient::new(channel).get(with_token(get, &reader)).await.unwrap();
     }
 }

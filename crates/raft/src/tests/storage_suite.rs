@@ -163,16 +163,6 @@ async fn openraft_storage_suite_on_memory() {
     Suite::test_all(Stores(Kind::Memory)).await.unwrap();
 }
 
-#[tokio::test]
-async fn openraft_storage_suite_on_fjall() {
-    Suite::test_all(Stores(Kind::Fjall)).await.unwrap();
-}
-
-#[tokio::test]
-async fn openraft_storage_suite_on_sled() {
-    Suite::test_all(Stores(Kind::Sled)).await.unwrap();
-}
-
 pub(crate) async fn group(disk: &OpenDisk) -> Group {
     let metrics = Metrics::register(&prometheus::Registry::new()).unwrap();
     let machine = Journal { revision: 0 };
@@ -326,4 +316,18 @@ async fn a_group_reports_why_its_engine_has_failed() {
     let why = group.probe().await.unwrap_err().to_string();
     assert!(why.ends_with("simulated disk failure"), "{why}");
     assert_eq!(group.damage(), None, "the replica is not quarantined");
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn openraft_storage_suite_on_fjall() {
+        Suite::test_all(Stores(Kind::Fjall)).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn openraft_storage_suite_on_sled() {
+        Suite::test_all(Stores(Kind::Sled)).await.unwrap();
+    }
 }

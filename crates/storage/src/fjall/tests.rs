@@ -387,42 +387,6 @@ fn a_slow_read_does_not_make_a_compaction_useless() {
 }
 
 #[test]
-fn a_view_still_reads_deleted_records_after_compaction() {
-    let dir = tempfile::tempdir().unwrap();
-    let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
-    engine.apply(batch(1)).unwrap();
-    engine.compact(LIVE_BYTES, Effort::Economical).unwrap();
-    let views = [engine.view().unwrap(), engine.long_view_of(Bytes::new()).unwrap()];
-    let mut delete = Batch::default();
-    delete.delete("large 1");
-    engine.apply(delete).unwrap();
-    for effort in [Effort::Economical, Effort::Thorough] {
-        assert_eq!(engine.compact(LIVE_BYTES, effort).unwrap(), Some(Obstacle::Readers));
-    }
-    for view in &views {
-        assert_eq!(view.get(b"large 1").unwrap().map(|value| value.len()), Some(9000));
-    }
-    assert_eq!(engine.get(b"large 1").unwrap(), None);
-    drop(views);
-    engine.compact(LIVE_BYTES, Effort::Economical).unwrap();
-    engine.close().unwrap();
-    assert!(matches!(engine.compact(LIVE_BYTES, Effort::Economical), Err(Error::Refused(_))));
-}
-
-#[test]
-fn a_keyspace_that_has_started_in_the_root_stays_there() {
-    let dir = tempfile::tempdir().unwrap();
-    let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
-    (1..keyspaces::TREES_MAX as u8).for_each(|n| engine.load(&[b'd', b'1' + n], &[], true).unwrap());
-    let records = [record(1, 8), record(2, 8)];
-    engine.load(b"d1", &records[..1], false).unwrap();
-    assert!(engine.drop_keyspace(b"d2").unwrap());
-    engine.load(b"d1", &records[1..], true).unwrap();
-    assert!(!engine.drop_keyspace(b"d1").unwrap());
-    assert_eq!(records_in(&engine, b""), records);
-}
-
-#[test]
 fn a_flushed_memtable_is_freed_before_the_next_seal() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
@@ -460,5 +424,41 @@ mod slow {
                 assert!(records_in(&engine, b"") == records);
             }
         }
+    }
+
+    #[test]
+    fn a_view_still_reads_deleted_records_after_compaction() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
+        engine.apply(batch(1)).unwrap();
+        engine.compact(LIVE_BYTES, Effort::Economical).unwrap();
+        let views = [engine.view().unwrap(), engine.long_view_of(Bytes::new()).unwrap()];
+        let mut delete = Batch::default();
+        delete.delete("large 1");
+        engine.apply(delete).unwrap();
+        for effort in [Effort::Economical, Effort::Thorough] {
+            assert_eq!(engine.compact(LIVE_BYTES, effort).unwrap(), Some(Obstacle::Readers));
+        }
+        for view in &views {
+            assert_eq!(view.get(b"large 1").unwrap().map(|value| value.len()), Some(9000));
+        }
+        assert_eq!(engine.get(b"large 1").unwrap(), None);
+        drop(views);
+        engine.compact(LIVE_BYTES, Effort::Economical).unwrap();
+        engine.close().unwrap();
+        assert!(matches!(engine.compact(LIVE_BYTES, Effort::Economical), Err(Error::Refused(_))));
+    }
+
+    #[test]
+    fn a_keyspace_that_has_started_in_the_root_stays_there() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
+        (1..keyspaces::TREES_MAX as u8).for_each(|n| engine.load(&[b'd', b'1' + n], &[], true).unwrap());
+        let records = [record(1, 8), record(2, 8)];
+        engine.load(b"d1", &records[..1], false).unwrap();
+        assert!(engine.drop_keyspace(b"d2").unwrap());
+        engine.load(b"d1", &records[1..], true).unwrap();
+        assert!(!engine.drop_keyspace(b"d1").unwrap());
+        assert_eq!(records_in(&engine, b""), records);
     }
 }

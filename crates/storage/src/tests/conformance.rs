@@ -596,7 +596,6 @@ on_every_engine! {
     scans_honour_bounds_and_order,
     writes_of_a_batch_are_applied_in_order,
     view_does_not_change,
-    views_are_consistent_under_concurrent_applies,
     delete_range_removes_only_the_range,
     keyspaces_are_part_of_one_order,
     checkpoint_and_reopen_keep_everything,
@@ -606,9 +605,16 @@ on_every_engine! {
 }
 
 mod slow {
-    use super::{large_batches_follow_small_ones, reads_see_whole_batches};
+    use super::{
+        large_batches_follow_small_ones, reads_see_whole_batches,
+        views_are_consistent_under_concurrent_applies,
+    };
 
-    on_every_engine!(reads_see_whole_batches, large_batches_follow_small_ones);
+    on_every_engine!(
+        reads_see_whole_batches,
+        large_batches_follow_small_ones,
+        views_are_consistent_under_concurrent_applies
+    );
 }
 
 /// A crash while sled is opening can leave an incomplete snapshot, which sled would report as corruption at every later

@@ -19,7 +19,8 @@ struct Scenario {
     run: fn(seed: u64, verbose: bool) -> Summary,
 }
 
-const JOIN_AND_LEAVE: Scenario = Scenario { test: "seeds", run: |seed, verbose| run(seed, None, verbose) };
+const JOIN_AND_LEAVE: Scenario =
+    Scenario { test: "slow::seeds", run: |seed, verbose| run(seed, None, verbose) };
 
 const HEALING: Scenario = Scenario {
     test: "slow::healing_seeds",
@@ -63,11 +64,6 @@ fn run_selected_seeds(scenario: Scenario, count: u64) {
         return;
     }
     run_seeds(scenario, number("RUSHKV_SIM_FROM").unwrap_or(1), number("RUSHKV_SIM_SEEDS").unwrap_or(count));
-}
-
-#[test]
-fn seeds() {
-    run_selected_seeds(JOIN_AND_LEAVE, 1);
 }
 
 fn run_seeds(scenario: Scenario, from: u64, count: u64) {

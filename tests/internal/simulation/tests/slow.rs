@@ -26,6 +26,11 @@ fn calls_are_linearizable_while_leaders_are_isolated() {
 }
 
 #[test]
+fn seeds() {
+    run_selected_seeds(JOIN_AND_LEAVE, 1);
+}
+
+#[test]
 fn healing_seeds() {
     run_selected_seeds(HEALING, 2);
 }

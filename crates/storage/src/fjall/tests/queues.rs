@@ -101,35 +101,6 @@ fn a_gap_never_hides_a_concurrent_put() {
     });
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(12))]
-
-    /// Each step changes a run of keys. Then old and new views are scanned, which records gaps and uses them.
-    #[test]
-    fn views_see_the_same_jobs_with_gaps_as_without(
-        steps in prop::collection::vec((0..400u32, 1..200u32, any::<bool>(), any::<bool>()), 1..30),
-    ) {
-        let dir = tempfile::tempdir().unwrap();
-        let engine = open(dir.path());
-        let (mut jobs, mut views) = (BTreeSet::new(), Vec::new());
-        for (first, count, is_put, keeps_view) in steps {
-            if is_put {
-                put(&engine, first..first + count.div_ceil(40));
-                jobs.extend((first..first + count.div_ceil(40)).map(job));
-            } else {
-                delete(&engine, first..first + count);
-                jobs.retain(|key| !(job(first)..job(first + count)).contains(key));
-            }
-            views.push((engine.view().unwrap(), jobs.iter().cloned().collect::<Vec<_>>()));
-            for (view, expected) in &views {
-                prop_assert_eq!(&jobs_in(&**view, Order::Ascending), expected);
-                prop_assert_eq!(&jobs_in(&**view, Order::Descending), expected);
-            }
-            views.pop_if(|_| !keeps_view);
-        }
-    }
-}
-
 #[test]
 fn old_values_are_dropped_only_if_there_may_be_many() {
     let dir = tempfile::tempdir().unwrap();
@@ -162,6 +133,35 @@ mod slow {
                 steps += taken + head(&engine, order).1;
             }
             assert!(steps / 6000 < 64, "{order:?}: {} steps per scan", steps / 6000);
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(12))]
+
+        /// Each step changes a run of keys. Then old and new views are scanned, which records gaps and uses them.
+        #[test]
+        fn views_see_the_same_jobs_with_gaps_as_without(
+            steps in prop::collection::vec((0..400u32, 1..200u32, any::<bool>(), any::<bool>()), 1..30),
+        ) {
+            let dir = tempfile::tempdir().unwrap();
+            let engine = open(dir.path());
+            let (mut jobs, mut views) = (BTreeSet::new(), Vec::new());
+            for (first, count, is_put, keeps_view) in steps {
+                if is_put {
+                    put(&engine, first..first + count.div_ceil(40));
+                    jobs.extend((first..first + count.div_ceil(40)).map(job));
+                } else {
+                    delete(&engine, first..first + count);
+                    jobs.retain(|key| !(job(first)..job(first + count)).contains(key));
+                }
+                views.push((engine.view().unwrap(), jobs.iter().cloned().collect::<Vec<_>>()));
+                for (view, expected) in &views {
+                    prop_assert_eq!(&jobs_in(&**view, Order::Ascending), expected);
+                    prop_assert_eq!(&jobs_in(&**view, Order::Descending), expected);
+                }
+                views.pop_if(|_| !keeps_view);
+            }
         }
     }
 }
