@@ -1,4 +1,4 @@
-//! Runs the simulation with one seed. `slow` has more seeds, the other scenarios and the injected bugs.
+//! Runs simulated clusters from seeds. `slow` has the runs of most scenarios, and the injected bugs.
 
 mod slow;
 
