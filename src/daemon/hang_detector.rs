@@ -10,9 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tracing::Level;
-
-use super::logging;
+use super::process;
 use crate::storage::InFlightCall;
 
 /// Interval between two checks.
@@ -22,9 +20,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// storage engine. This limit is longer than the limit for a write to sled, so that the write is reported as the cause
 /// if it hangs. Writes to fjall may take even longer.
 const SILENCE_MAX: Duration = Duration::from_secs(150);
-
-/// Maximum time for logging the reason, because the process that reads standard error may hang, too.
-const LOG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Counts heartbeats of the node's loops.
 #[derive(Debug, Clone, Default)]
@@ -64,17 +59,9 @@ pub fn watch(
 /// Logs the reason and aborts the process. Files can no longer be closed cleanly, but all acknowledged writes are in
 /// the log.
 fn abort(hung: &str) -> ! {
-    let text =
-        format!("{hung}; aborting the process; the next start recovers acknowledged writes from the log");
-    let (logged, done) = std::sync::mpsc::sync_channel::<()>(1);
-    let logger = std::thread::Builder::new().spawn(move || {
-        logging::write_plain(Level::ERROR, &text);
-        drop(logged);
-    });
-    if logger.is_ok() {
-        let _ = done.recv_timeout(LOG_TIMEOUT);
-    }
-    std::process::abort()
+    process::abort(&format!(
+        "{hung}; aborting the process; the next start recovers acknowledged writes from the log"
+    ))
 }
 
 /// The results of earlier checks. Durations are expressed as numbers of checks.

@@ -1,9 +1,8 @@
 //! Logging to standard error: with timestamps and colours for a terminal, with priorities for the journal.
 
 use std::fmt;
-use std::io::{IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 
-use rushkv_protocol::token::mask;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::{FormatEvent, FormatFields, Writer};
@@ -13,6 +12,7 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Registry, reload};
 
+use super::stderr;
 use crate::raft::LOG_FILTER;
 
 /// Changes the log level at runtime.
@@ -41,7 +41,7 @@ pub(super) fn init_for_thread(level: &str) -> (LevelHandle, tracing::subscriber:
 pub fn init(level: &str, format: &str) -> Result<LevelHandle, String> {
     let (filter, handle) = reload::Layer::new(filter(level)?);
     let registry = tracing_subscriber::registry().with(filter);
-    let layer = tracing_subscriber::fmt::layer().with_writer(|| MaskedStderr).log_internal_errors(false);
+    let layer = tracing_subscriber::fmt::layer().with_writer(|| stderr::Writer).log_internal_errors(false);
     let started = match is_journal() {
         _ if format == "json" => registry.with(layer.json().flatten_event(true)).try_init(),
         true => registry.with(layer.with_ansi(false).event_format(JournalFormat)).try_init(),
@@ -51,19 +51,6 @@ pub fn init(level: &str, format: &str) -> Result<LevelHandle, String> {
     ::log::set_logger(&LibraryLogger).map_err(|error| error.to_string())?;
     ::log::set_max_level(::log::LevelFilter::Warn);
     Ok(LevelHandle { handle })
-}
-
-/// Standard error, without any tokens in the text. Each write must consist of whole lines, as those of the logger do.
-struct MaskedStderr;
-
-impl std::io::Write for MaskedStderr {
-    fn write(&mut self, lines: &[u8]) -> std::io::Result<usize> {
-        std::io::stderr().write_all(mask(&String::from_utf8_lossy(lines)).as_bytes()).map(|()| lines.len())
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
 }
 
 /// Forwards messages that libraries log with the `log` crate. fjall reports the cause of a failed flush only in such a
@@ -125,8 +112,7 @@ pub fn write_plain(level: Level, text: &str) {
         true => prefixed(priority(level), text),
         false => text.to_string(),
     };
-    // Ignore errors: if standard error can't be written to, there is no way to report that.
-    let _ = MaskedStderr.write_all((text + "\n").as_bytes());
+    stderr::write(&(text + "\n"));
 }
 
 /// Returns the syslog priority for a log level.

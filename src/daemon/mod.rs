@@ -15,11 +15,13 @@ mod hang_detector;
 mod lifecycle;
 mod listeners;
 mod logging;
+mod outbox;
 mod process;
 mod recover;
 mod salvage;
 mod security;
 mod servers;
+pub(crate) mod stderr;
 mod systemd;
 
 use std::io::{self, ErrorKind, Write as _};
@@ -52,6 +54,12 @@ const RUNTIME_GRACE: Duration = Duration::from_secs(1);
 
 /// Runs the daemon with the process's arguments, and returns the exit code.
 pub fn run() -> ExitCode {
+    let code = run_command();
+    process::flush_output();
+    code
+}
+
+fn run_command() -> ExitCode {
     let args = match Args::parse_from(std::env::args_os()) {
         Ok(args) => args,
         Err(error) => {
@@ -192,7 +200,7 @@ fn start(sources: Sources, mut loaded: LoadedConfig) -> ExitCode {
         }
         // Exit immediately. After a failure, data that is still in memory must not be written. All acknowledged writes
         // are in the log.
-        Exit::Forced | Exit::Failed(_) => std::process::exit(i32::from(EXIT_FAILED)),
+        Exit::Forced | Exit::Failed(_) => process::exit(EXIT_FAILED),
     }
 }
 
@@ -244,7 +252,7 @@ async fn serve(
         return failed(reason);
     }
     let registry = metrics::new_registry();
-    let grpc_metrics = match metrics::Grpc::register(&registry) {
+    let grpc_metrics = match stderr::register(&registry).and_then(|()| metrics::Grpc::register(&registry)) {
         Ok(metrics) => metrics,
         Err(error) => return failed(format!("can't register metrics: {error}")),
     };

@@ -1,25 +1,46 @@
-//! Process-wide concerns: panics, the limit on open files, signals and restarts.
+//! Process-wide concerns: panics, exits, the limit on open files, signals and restarts.
 
 use std::backtrace::Backtrace;
 use std::os::unix::process::CommandExt as _;
 use std::panic::PanicHookInfo;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::Level;
 
-use super::logging;
+use super::{logging, stderr};
 use crate::limits;
+
+/// How long the end of the process waits for the readers of its output.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Waits until the queued output is written, but not for a reader that has stalled. Call this before the process ends.
+pub fn flush_output() {
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
+    stderr::flush(deadline);
+}
+
+/// Ends the process without running any destructor.
+pub fn exit(code: u8) -> ! {
+    flush_output();
+    std::process::exit(i32::from(code))
+}
+
+/// Logs the reason and aborts the process. It does not use the logger, which may be the cause.
+pub fn abort(reason: &str) -> ! {
+    logging::write_plain(Level::ERROR, reason);
+    flush_output();
+    std::process::abort()
+}
 
 /// Makes a panic in any thread or task abort the process. Otherwise, the node would keep serving without the task that
 /// panicked.
 pub fn abort_on_panic() {
     std::panic::set_hook(Box::new(|info| {
         let backtrace = Backtrace::force_capture();
-        // Don't use the logger: it may have caused the panic.
-        logging::write_plain(Level::ERROR, &format!("{}\n{backtrace}", describe(info)));
-        std::process::abort();
+        abort(&format!("{}\n{backtrace}", describe(info)));
     }));
 }
 
@@ -86,6 +107,7 @@ pub fn reexec(variables: &[(&str, &str)]) -> std::io::Error {
     if let Some(name) = args.next() {
         command.arg0(name);
     }
+    flush_output();
     command.args(args).envs(variables.iter().copied()).exec()
 }
 

@@ -11,6 +11,7 @@ use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::txn_operation::Operation;
 use rushkv::proto::v1::{AddRequest, GetRequest, InfoResponse, LeaveRequest, TxnOperation, TxnRequest};
+use rushkv_testkit::bootstrap::wait_for_log;
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put_until_known};
 use rushkv_testkit::failover::{PauseLimits, kill_all_nodes, kill_one_at_a_time, rolling_restart};
 use rushkv_testkit::load::Load;
@@ -258,7 +259,7 @@ async fn a_configured_setting_that_differs_is_logged_with_both_values() {
     assert!(!node.log().contains(warning), "{}", node.log());
     node.set("RUSHKV__CLUSTER__REPLICAS", Some("5"));
     node.start();
-    node.wait_until_serving().await;
+    wait_for_log(node, warning).await;
     let log = node.log().replace('"', "");
     let has_values = |line: &str| line.contains("configured=5") && line.contains("actual=3");
     assert!(log.lines().any(|line| line.contains(warning) && has_values(line)), "{log}");

@@ -91,11 +91,16 @@ impl Daemon {
         panic!("the daemon does not exit; log:\n{}", self.log());
     }
 
-    /// Returns the address from the log line that contains `what`.
+    /// Waits for the log line that contains `what`, and returns its address.
     fn address(&self, what: &str) -> String {
-        let log = self.log();
-        let line = log.lines().find(|line| line.contains(what)).expect("the address is logged");
-        line.rsplit_once("addr=").expect("an address").1.to_string()
+        let start = Instant::now();
+        loop {
+            if let Some(line) = self.log().lines().find(|line| line.contains(what)) {
+                return line.rsplit_once("addr=").expect("an address").1.to_string();
+            }
+            assert!(start.elapsed() < TIMEOUT, "{what:?} was not logged:\n{}", self.log());
+            std::thread::sleep(Duration::from_millis(10));
+        }
     }
 
     fn http(&self, path: &str) -> String {

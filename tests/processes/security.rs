@@ -103,11 +103,12 @@ async fn the_local_administrator_creates_users_whose_url_is_sufficient() {
     assert_eq!((error.reason, error.happened()), (Reason::PermissionDenied, Happened::No), "{error}");
     assert!(error.message.contains("--add 'write confidential*'"), "{error}");
     assert!(admin.get("confidential").await.unwrap().is_none());
-    let log = cluster.logs();
-    assert!(
-        log.contains("the user app may not write a requested key") && !log.contains("confidential"),
-        "{log}"
-    );
+    let started = std::time::Instant::now();
+    while !cluster.logs().contains("the user app may not write a requested key") {
+        assert!(started.elapsed() < WAIT_MAX, "the refusal was not logged:\n{}", cluster.logs());
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+    assert!(!cluster.logs().contains("confidential"), "{}", cluster.logs());
 
     let denied = app.live_map(rushkv_client::Keys::prefix("app")).await.unwrap_err();
     assert_eq!(denied.reason, Reason::PermissionDenied, "{denied}");

@@ -188,8 +188,13 @@ impl Daemon {
     }
 
     pub fn start(&mut self) {
-        assert!(self.child.is_none());
         let log = std::fs::OpenOptions::new().create(true).append(true).open(&self.log).unwrap();
+        self.start_with_stderr(log.into());
+    }
+
+    /// Starts the daemon with its log going elsewhere than to the file that [`Daemon::log`] reads.
+    pub fn start_with_stderr(&mut self, stderr: Stdio) {
+        assert!(self.child.is_none());
         let program = self.program();
         let mut command = match &self.namespace {
             // The shell replaces itself with the program, which keeps the process id.
@@ -219,7 +224,7 @@ impl Daemon {
             .envs(self.env.iter().map(|(name, value)| (*name, value)))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(log)
+            .stderr(stderr)
             .spawn()
             .unwrap();
         self.child = Some(child);
@@ -275,7 +280,7 @@ impl Daemon {
         self.child.as_mut().is_some_and(|child| child.try_wait().unwrap().is_some())
     }
 
-    /// Returns everything that the daemon has logged so far.
+    /// Returns everything that the daemon has logged so far. While it runs, its newest lines may still be queued.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }

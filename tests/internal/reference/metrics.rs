@@ -116,6 +116,7 @@ fn register_all(registry: &prometheus::Registry) {
     crate::wal::Metrics::register(registry).unwrap();
     crate::replicas::checkpoints::register(registry).unwrap();
     crate::compaction::register(registry).unwrap();
+    crate::daemon::stderr::register(registry).unwrap();
     crate::cluster::gauges::Gauges::register(registry).unwrap().info.with_label_values(&["", "", ""]);
     crate::integrity::consistency_check::Metrics::register(registry).unwrap();
     crate::integrity::scrub::Metrics::register(registry).unwrap();

@@ -30,4 +30,5 @@ mod outdated;
 mod replacement;
 mod second_cluster;
 mod secured_cluster;
+mod surroundings;
 mod voters;
