@@ -10,7 +10,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::Level;
 
-use super::{logging, stderr};
+use super::{logging, stderr, systemd};
 use crate::limits;
 
 /// How long the end of the process waits for the readers of its output.
@@ -19,6 +19,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Waits until the queued output is written, but not for a reader that has stalled. Call this before the process ends.
 pub fn flush_output() {
     let deadline = Instant::now() + FLUSH_TIMEOUT;
+    systemd::flush(deadline);
     stderr::flush(deadline);
 }
 

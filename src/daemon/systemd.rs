@@ -6,36 +6,46 @@
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 pub use sd_notify::NotifyState as State;
 
 use super::hang_detector::Heartbeat;
+use super::outbox::Outbox;
 use crate::error::Result;
-
-/// Timeout for sending a message, so that a service manager that does not read its socket can't block the node.
-const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum length of a status in bytes, so that it fits on one line of `systemctl status`.
 const STATUS_BYTES_MAX: usize = 256;
 
-/// Sends notifications to the service manager, or does nothing if there is none. Cheap to clone.
+/// The notifier for the socket in `NOTIFY_SOCKET`, once it has been used.
+static FROM_ENV: OnceLock<Notifier> = OnceLock::new();
+
+/// Sends notifications to the service manager, or does nothing if there is none. It never waits for the manager. Cheap
+/// to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Notifier {
-    target: Option<Arc<(UnixDatagram, SocketAddr)>>,
+    outbox: Option<Arc<Outbox>>,
+}
+
+/// Waits until the notifications of [`Notifier::from_env`] are sent, or until the deadline.
+pub fn flush(deadline: Instant) {
+    if let Some(outbox) = FROM_ENV.get().and_then(|notifier| notifier.outbox.as_ref()) {
+        outbox.flush(deadline);
+    }
 }
 
 impl Notifier {
     /// Connects to the socket in `NOTIFY_SOCKET`.
     pub fn from_env() -> Notifier {
-        match std::env::var_os("NOTIFY_SOCKET") {
+        let connect = || match std::env::var_os("NOTIFY_SOCKET") {
             None => Notifier::default(),
             Some(socket) => Notifier::to(socket.as_bytes()).unwrap_or_else(|error| {
                 tracing::warn!(%error, ?socket, "can't use the service manager's socket");
                 Notifier::default()
             }),
-        }
+        };
+        FROM_ENV.get_or_init(connect).clone()
     }
 
     /// Connects to a socket. `name` is a path, or `@` followed by an abstract name.
@@ -45,17 +55,18 @@ impl Notifier {
             None => SocketAddr::from_pathname(std::ffi::OsStr::from_bytes(name))?,
         };
         let socket = UnixDatagram::unbound()?;
-        socket.set_write_timeout(Some(SEND_TIMEOUT))?;
-        Ok(Notifier { target: Some(Arc::new((socket, address))) })
+        let send = move |message: &str| {
+            if let Err(error) = socket.send_to_addr(message.as_bytes(), &address) {
+                tracing::warn!(%error, notification = message.trim_end(), "can't notify the service manager");
+            }
+        };
+        Ok(Notifier { outbox: Some(Arc::new(Outbox::start("rushkv-notify", send)?)) })
     }
 
-    /// Sends the states in one message. Failures are only logged, because they must not stop the node.
+    /// Queues the states as one message. Failures are only logged, because they must not stop the node.
     pub fn send(&self, states: &[State<'_>]) {
-        let Some(target) = &self.target else { return };
-        let message: String = states.iter().map(|state| format!("{state}\n")).collect();
-        let (socket, address) = &**target;
-        if let Err(error) = socket.send_to_addr(message.as_bytes(), address) {
-            tracing::warn!(%error, notification = message.trim_end(), "can't notify the service manager");
+        if let Some(outbox) = &self.outbox {
+            outbox.send(states.iter().map(|state| format!("{state}\n")).collect());
         }
     }
 
@@ -144,14 +155,20 @@ pub mod tests {
             Manager { socket, seen: Mutex::default(), _dir: dir, notifier }
         }
 
-        /// Returns everything received so far.
+        /// Returns everything that was sent so far.
         pub fn seen(&self) -> String {
             let mut seen = self.seen.lock();
             let mut buffer = [0; 4096];
-            while let Ok(length) = self.socket.recv(&mut buffer) {
-                seen.push_str(std::str::from_utf8(&buffer[..length]).unwrap());
+            let outbox = self.notifier.outbox.as_ref().unwrap();
+            loop {
+                let is_complete = outbox.flush(Instant::now() + Duration::from_millis(10));
+                while let Ok(length) = self.socket.recv(&mut buffer) {
+                    seen.push_str(std::str::from_utf8(&buffer[..length]).unwrap());
+                }
+                if is_complete {
+                    return seen.clone();
+                }
             }
-            seen.clone()
         }
 
         /// Waits until `part` has been received.
@@ -189,6 +206,19 @@ pub mod tests {
         let notifier = gone.notifier.clone();
         drop(gone);
         notifier.send(&[State::Ready]);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_manager_that_reads_late_delays_nobody_and_misses_nothing() {
+        // The socket has room for a few hundred messages at most.
+        const COUNT: usize = 2000;
+        let manager = Manager::new();
+        for _ in 0..COUNT {
+            manager.notifier.send(&[State::Watchdog]);
+        }
+        manager.notifier.send(&[State::Ready]);
+        assert_eq!(manager.seen(), "WATCHDOG=1\n".repeat(COUNT) + "READY=1\n");
     }
 
     #[test]
