@@ -18,6 +18,7 @@ mod logging;
 mod outbox;
 mod process;
 mod recover;
+mod reload;
 mod salvage;
 mod security;
 mod servers;
@@ -34,13 +35,13 @@ use tracing::{Level, error, info, warn};
 
 use crate::api::server::grpc;
 use crate::cluster::options::{Options, Security};
-use crate::config::keys::Reload;
 use crate::config::{self, Config, LoadedConfig, Problem, Sources};
 use crate::node::{Node, recorded_name};
 use crate::{dev_build, disk, error, limits, metrics};
 use admin_socket::AdminSocket;
 use args::Args;
 use lifecycle::{Exit, Lifecycle, Timing};
+use reload::Reloader;
 use servers::Ports;
 
 /// Exit code of a process that failed. The log contains the reason.
@@ -295,9 +296,9 @@ async fn serve(
     let start = |node: Arc<Node>, stop| {
         servers::start(node, ports, config.are_metrics_open, grpc_metrics, registry, grpc_options, stop)
     };
-    let mut running = loaded;
+    let mut reloader = Reloader::new(sources, loaded, level);
     // Box the future, because it is large: it covers the whole lifetime of the process.
-    Box::pin(lifecycle.run(open, start, || reload(&sources, &mut running, &level))).await
+    Box::pin(lifecycle.run(open, start, || reloader.reload())).await
 }
 
 /// Binds all ports. Also returns the number of the gRPC port.
@@ -349,63 +350,6 @@ fn prepare_data_dir(dir: &Path) -> Result<(), String> {
 
 fn open_error(dir: &Path, error: &error::Error) -> String {
     format!("data_dir = \"{}\": the node can't be opened: {error}", dir.display())
-}
-
-/// Reloads the configuration. Applies the settings that can change at runtime, and logs those that need a restart. If
-/// anything is invalid, the old configuration stays in effect. Returns a one-line summary.
-fn reload(sources: &Sources, running: &mut LoadedConfig, level: &logging::LevelHandle) -> String {
-    let new = match config::load(sources) {
-        Ok(new) => new,
-        Err(problems) => {
-            for problem in &problems {
-                error!("{problem}");
-            }
-            error!(problems = problems.len(), "reload failed, keeping the old configuration");
-            return match &problems[..] {
-                [first, ..] => format!("reload failed, keeping the old configuration: {first}"),
-                [] => "reload failed, keeping the old configuration".to_string(),
-            };
-        }
-    };
-    if let Err(error) = level.set(&new.config.log_level) {
-        error!(error, "reload failed, keeping the old configuration");
-        return format!("reload failed, keeping the old configuration: {error}");
-    }
-    for warning in &new.warnings {
-        warn!("{warning}");
-    }
-    let mut applied = Vec::new();
-    let mut pending = Vec::new();
-    for change in config::changes(running, &new) {
-        let config::Change { key, old, new, applied_by } = change;
-        match applied_by {
-            Reload::Live => {
-                info!(key, %old, %new, "setting changed");
-                applied.push(key);
-            }
-            Reload::Restart => {
-                warn!(key, %old, %new, "setting needs a restart to take effect");
-                pending.push(key);
-            }
-            Reload::Bootstrap => {
-                warn!(key, %new, "setting ignored: it is only used to bootstrap a cluster");
-            }
-            Reload::Cluster => {
-                warn!(key, %new, "setting ignored: the cluster exists already; use rushkvctl cluster set");
-            }
-        }
-    }
-    running.apply_live(&new);
-    let summary = match (&applied[..], &pending[..]) {
-        ([], []) => "reloaded: nothing changed".to_string(),
-        (applied, []) => format!("reloaded: {}", applied.join(", ")),
-        ([], pending) => format!("reloaded; restart required: {}", pending.join(", ")),
-        (applied, pending) => {
-            format!("reloaded: {}; restart required: {}", applied.join(", "), pending.join(", "))
-        }
-    };
-    info!("{summary}");
-    summary
 }
 
 /// Creates a runtime with one worker thread for every two cores. Other threads run the log writer, the storage engine's
