@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use rushkv_protocol::secret::PEER_NAME;
+use rushkv_protocol::secret::{PEER_NAME, Secret};
 use rustls::pki_types::ServerName;
 use rustls::server::Acceptor;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite};
@@ -196,15 +196,26 @@ impl Tls {
         self.current.read().clone()
     }
 
+    /// Reads the secret file again. Each step of a rotation keeps a secret, so a file that keeps none was probably
+    /// generated again by mistake. Using it would lock out all clients.
+    fn read_next_secrets(&self, running: &[Secret]) -> Result<Vec<Secret>, String> {
+        let why = match configs::read_secrets(&self.settings.secret_file)? {
+            Some(secrets) if secrets.iter().any(|secret| running.contains(secret)) => return Ok(secrets),
+            Some(_) => {
+                "shares no secret with the running node, which keeps its own; a restart would use the file, and lock \
+                 out the nodes and clients that rely on the running secret; restore the old file, or restart the node \
+                 if the new one is right"
+            }
+            None => "does not exist; copy it from another node",
+        };
+        Err(format!("security.secret_file = \"{}\": {why}", self.settings.secret_file.display()))
+    }
+
     /// Replaces the certificates if a file or the host name has changed, or if they were issued on another day. If a
     /// file can't be used, its last usable version stays in effect. Blocks the thread.
     fn refresh(&self) {
         let old = self.current();
-        let missing = || {
-            let path = self.settings.secret_file.display();
-            format!("security.secret_file = \"{path}\": does not exist; copy it from another node")
-        };
-        let secrets = configs::read_secrets(&self.settings.secret_file).and_then(|it| it.ok_or_else(missing));
+        let secrets = self.read_next_secrets(&old.inputs.secrets);
         let certificate = configs::read_certificate(self.settings.certificate.as_ref());
         let mut problems: Vec<String> =
             [secrets.as_ref().err(), certificate.as_ref().err()].into_iter().flatten().cloned().collect();

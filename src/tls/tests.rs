@@ -84,7 +84,7 @@ async fn nodes_and_clients_stay_connected_while_a_secret_is_replaced() {
     let (first, second) = (node_tls(dir.path(), None), node_tls(other.path(), None));
     assert!(!connects(&first, &second).await);
     fs::copy(file(&dir), file(&other)).unwrap();
-    second.refresh();
+    let second = node_tls(other.path(), None);
     let old = secret::read(&file(&dir)).unwrap().unwrap().remove(0);
     let new = secret::Secret::generate().unwrap();
     let removals = first.removals();
@@ -146,6 +146,7 @@ fn changed_files_are_used_and_invalid_ones_are_a_problem() {
         node.refresh();
         !Arc::ptr_eq(&before, &node.current())
     };
+    let old = secret::read(&file).unwrap().unwrap().remove(0);
     assert!(!is_replaced(), "nothing has changed");
     for (change, message) in [("nonsense", "is not a secret"), ("", "contains no secret")] {
         fs::write(&file, change).unwrap();
@@ -157,6 +158,10 @@ fn changed_files_are_used_and_invalid_ones_are_a_problem() {
     assert!(!is_replaced());
     assert!(node.problem().unwrap().contains("copy it from another node"));
     secret::create(&file).unwrap();
+    assert!(!is_replaced(), "the new secret is unrelated");
+    let problem = node.problem().unwrap();
+    assert!(problem.contains("shares no secret") && problem.contains("a restart would"), "{problem}");
+    secret::replace(&file, &[Secret::generate().unwrap(), old]).unwrap();
     assert!(is_replaced());
     assert_eq!(node.problem(), None);
 }

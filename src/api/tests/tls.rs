@@ -259,8 +259,13 @@ async fn check_call_with_removed_secret(begins_early: bool) {
         thief.flush().await.unwrap();
         server.eventually(&["rushkv_grpc_requests_in_flight "], 1.0).await;
     }
-    secret::replace(&dir.path().join("cluster.secret"), &[Secret::generate().unwrap()]).unwrap();
-    refresh(server.tls());
+    let file = dir.path().join("cluster.secret");
+    let old = secret::read(&file).unwrap().unwrap().remove(0);
+    let new = Secret::generate().unwrap();
+    for secrets in [vec![new.clone(), old], vec![new]] {
+        secret::replace(&file, &secrets).unwrap();
+        refresh(server.tls());
+    }
     // The thief does not acknowledge the shutdown, so the connection stays open.
     let mut head = [0; 9];
     while head[3] != go_away {
