@@ -36,6 +36,9 @@ use handshake_limit::HandshakeLimit;
 /// interval is short, because operators wait for it while they replace a secret.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Reading the files is reported as a problem once it has taken this long.
+const REFRESH_OVERDUE: Duration = Duration::from_secs(10);
+
 /// The certificate in `tls.cert_file` is reported as a problem this long before it expires. By then, it should have
 /// been renewed.
 const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * configs::DAY_SECONDS);
@@ -242,12 +245,28 @@ impl Tls {
                 Err(why) => problems.push(why),
             }
         }
-        let problem = (!problems.is_empty()).then(|| problems.join("; "));
+        self.set_problem((!problems.is_empty()).then(|| problems.join("; ")));
+    }
+
+    fn set_problem(&self, problem: Option<String>) {
         let mut known = self.problem.lock();
         if let Some(why) = problem.as_ref().filter(|_| problem != *known) {
             tracing::warn!("the TLS certificates can't be updated, so the current ones stay in use: {why}");
         }
         *known = problem;
+    }
+
+    /// Runs [`Tls::refresh`] on another thread. If that takes longer than `overdue`, it is a problem until it ends.
+    async fn refresh_in_background(self: &Arc<Tls>, overdue: Duration) {
+        let tls = self.clone();
+        // Ignore the result: the call only fails if it panics, which ends the process, or if the runtime stops.
+        let mut refresh = tokio::task::spawn_blocking(move || tls.refresh());
+        if tokio::time::timeout(overdue, &mut refresh).await.is_err() {
+            let why =
+                "reading security.secret_file or tls.cert_file has not finished; check their file system";
+            self.set_problem(Some(why.into()));
+            let _ = refresh.await;
+        }
     }
 
     /// Performs the handshake on an incoming connection. The caller must set a deadline.
@@ -331,9 +350,7 @@ fn explain(error: io::Error) -> io::Error {
 /// Keeps the certificates up to date until the task is aborted.
 pub async fn run(tls: Arc<Tls>) {
     loop {
-        let tls = tls.clone();
-        // Ignore the result: the call only fails if it panics, which ends the process, or if the runtime stops.
-        let _ = tokio::task::spawn_blocking(move || tls.refresh()).await;
+        tls.refresh_in_background(REFRESH_OVERDUE).await;
         tokio::time::sleep(REFRESH_INTERVAL).await;
     }
 }

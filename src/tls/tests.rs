@@ -166,6 +166,33 @@ fn changed_files_are_used_and_invalid_ones_are_a_problem() {
     assert_eq!(node.problem(), None);
 }
 
+#[tokio::test]
+async fn a_file_that_hangs_is_a_problem_but_stops_no_handshake() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node_tls(dir.path(), None);
+    let file = dir.path().join("cluster.secret");
+    let content = fs::read(&file).unwrap();
+    // Opening a named pipe blocks until it has a writer.
+    fs::remove_file(&file).unwrap();
+    assert!(std::process::Command::new("mkfifo").args(["-m", "600"]).arg(&file).status().unwrap().success());
+    let refresh = tokio::spawn({
+        let node = node.clone();
+        async move { node.refresh_in_background(Duration::ZERO).await }
+    });
+    let reported = async {
+        while node.problem().is_none() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    let is_reported = tokio::time::timeout(Duration::from_secs(30), reported).await.is_ok();
+    let is_serving = connects(&node, &node).await;
+    // End the read first, or a failed test would wait for it for ever.
+    fs::write(&file, content).unwrap();
+    refresh.await.unwrap();
+    assert!(is_reported && is_serving, "reported: {is_reported}, serving: {is_serving}");
+    assert_eq!(node.problem(), None);
+}
+
 /// Encodes a certificate or a key as PEM.
 fn pem(label: &str, der: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
