@@ -12,8 +12,8 @@ use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use rushkv_protocol::address::HostPort;
-use rushkv_protocol::rpc::{connect, connect_lazy};
+use rushkv_protocol::address::{HostPort, is_localhost};
+use rushkv_protocol::rpc::dns;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -22,6 +22,7 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
 use super::options::Options;
+use super::resolver::Resolver;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::limits::{HEADER_BYTES_MAX, MEMBERS_MAX};
 use crate::tls::{PeerStream, Tls};
@@ -38,12 +39,33 @@ pub struct Dialer {
     /// `None` if this node connects to others without TLS.
     tls: Option<Arc<Tls>>,
     failures: Arc<HandshakeFailures>,
+    resolver: Arc<Resolver>,
 }
 
 impl Dialer {
     /// Creates a dialer. Without `tls`, connections use plaintext.
     pub fn new(options: Options, tls: Option<Arc<Tls>>) -> Dialer {
-        Dialer { options, tls, failures: Arc::default() }
+        Dialer { options, tls, failures: Arc::default(), resolver: Arc::default() }
+    }
+
+    /// Returns the addresses of the nodes that a `host:port` stands for. This is the address itself, unless its name
+    /// has several. Returns `None` if DNS does not tell within half a second, and has never told before.
+    pub async fn addresses(&self, address: &str) -> Option<Vec<String>> {
+        // The two addresses of localhost lead to one node.
+        let several = match HostPort::parse(address, None).is_ok_and(|parsed| is_localhost(&parsed.host)) {
+            true => Vec::new(),
+            false => dns::if_several(self.resolver.resolve_promptly(address).await?),
+        };
+        Some(match several.is_empty() {
+            true => vec![address.to_string()],
+            false => several.iter().map(ToString::to_string).collect(),
+        })
+    }
+
+    /// Returns a connector for `address`, and the guard that closes its connections.
+    pub(super) fn connector(&self, address: Arc<str>) -> (Connector, CloseGuard) {
+        let signal = Arc::new(CloseSignal::default());
+        (Connector { address, resolver: self.resolver.clone(), signal: signal.clone() }, CloseGuard(signal))
     }
 
     /// Returns a channel to another node at `host:port`. The channel connects on first use, reconnects when necessary,
@@ -53,13 +75,12 @@ impl Dialer {
     /// Returns an error if `address` is not a `host:port`.
     pub fn channel(&self, address: &str) -> Result<Channel> {
         let endpoint = self.endpoint(address)?;
+        // The connector has no `CloseGuard`, because the channel closes its connections.
+        let tcp =
+            Connector { address: address.into(), resolver: self.resolver.clone(), signal: Arc::default() };
         Ok(match &self.tls {
-            None => connect_lazy(&endpoint),
-            Some(tls) => {
-                // The connector has no `CloseGuard`, because the channel closes its connections.
-                let tcp = Connector { address: address.into(), signal: Arc::default() };
-                endpoint.connect_with_connector_lazy(self.secure(tcp, tls))
-            }
+            None => endpoint.connect_with_connector_lazy(tcp),
+            Some(tls) => endpoint.connect_with_connector_lazy(self.secure(tcp, tls)),
         })
     }
 
@@ -147,17 +168,11 @@ impl Drop for CloseGuard {
 }
 
 /// Opens TCP connections to `address`. They are closed when the [`CloseGuard`] is dropped.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Connector {
     address: Arc<str>,
+    resolver: Arc<Resolver>,
     signal: Arc<CloseSignal>,
-}
-
-impl Connector {
-    pub(super) fn new(address: Arc<str>) -> (Connector, CloseGuard) {
-        let signal = Arc::new(CloseSignal::default());
-        (Connector { address, signal: signal.clone() }, CloseGuard(signal))
-    }
 }
 
 impl Service<Uri> for Connector {
@@ -170,9 +185,9 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let (address, signal) = (self.address.clone(), self.signal.clone());
+        let Connector { address, resolver, signal } = self.clone();
         Box::pin(async move {
-            let stream = connect(&address).await?;
+            let stream = TcpStream::connect(&*resolver.resolve(&address).await?).await?;
             stream.set_nodelay(true)?;
             Ok(TokioIo::new(ClosableStream { stream, signal }))
         })
@@ -302,7 +317,7 @@ mod tests {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (mut connector, close_guard) = Connector::new(address.into());
+        let (mut connector, close_guard) = Dialer::new(Options::default(), None).connector(address.into());
         let stream = connector.call(Uri::from_static("http://unused")).await.unwrap().into_inner();
         let (mut read, mut write) = tokio::io::split(stream);
         write.write_all(b"before").await.unwrap();

@@ -23,6 +23,7 @@
 //! | `server` | the receiving side |
 //! | `handshake` | checks which nodes may communicate |
 //! | `dial` | connections, their settings and TLS |
+//! | `resolver` | lookups of names, and their last known addresses |
 //! | `rate_limit` | limits how fast snapshots are sent and received |
 //! | `users_revision` | the revision of the users, which every frame carries |
 
@@ -35,6 +36,7 @@ mod link;
 mod metrics;
 mod options;
 mod rate_limit;
+mod resolver;
 mod server;
 mod session;
 #[cfg(test)]
@@ -47,7 +49,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rushkv_protocol::pipeline::{PendingCall, Pipeline};
 use tokio::sync::watch;
@@ -302,6 +304,19 @@ impl Transport {
     /// Returns an error if `address` is not a `host:port`.
     pub fn dial(&self, address: &str) -> Result<Channel> {
         self.dialer.channel(address)
+    }
+
+    /// Returns the addresses of the nodes behind an entry of `peers`. See [`Dialer::addresses`].
+    pub async fn addresses(&self, entry: &str) -> Option<Vec<String>> {
+        self.dialer.addresses(entry).await
+    }
+
+    /// Returns the addresses behind all these entries. One that can't be resolved yet stands for itself.
+    pub async fn all_addresses(&self, entries: &[String]) -> Vec<String> {
+        let found = join_all(entries.iter().map(|entry| self.addresses(entry))).await;
+        let or_itself =
+            |(entry, found): (&String, Option<Vec<String>>)| found.unwrap_or_else(|| vec![entry.clone()]);
+        entries.iter().zip(found).flat_map(or_itself).collect()
     }
 
     /// Returns a channel to a peer's current address, for calls that don't carry Raft messages. It is created on

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::{Code, Status, Streaming};
 
-use super::dial::{CloseGuard, Connector, Dialer};
+use super::dial::{CloseGuard, Dialer};
 use super::handshake::{self, Local, name};
 use super::link::{Link, Requests};
 use super::options::Options;
@@ -173,7 +173,7 @@ impl Session {
         let options = &target.options;
         let endpoint = target.dialer.endpoint(&target.address);
         let endpoint = endpoint.map_err(|error| Failure::Refused(error.to_string()))?;
-        let (connector, close_guard) = Connector::new(target.address.clone());
+        let (connector, close_guard) = target.dialer.connector(target.address.clone());
         let late = |what: &str, after: Duration| Failure::Failed(format!("{what} within {after:?}"));
         let connect_timeout = target.dialer.connect_timeout();
         let channel = tokio::time::timeout(connect_timeout, target.dialer.connect(&endpoint, connector))

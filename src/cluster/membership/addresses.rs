@@ -86,9 +86,7 @@ impl Membership {
     /// Sends `Hello` to all known addresses. Returns whether this node learned a new address.
     async fn exchange_addresses(&self, state: &meta::State, channels: &mut Channels) -> bool {
         let members = self.members(state);
-        let peers = join_all(self.options.peers.iter().map(|name| rushkv_protocol::rpc::addresses(name)))
-            .await
-            .concat();
+        let peers = self.transport.all_addresses(&self.options.peers).await;
         let known = members.iter().map(|member| &member.address).chain(&peers);
         let own = canonical(&self.options.advertise_addr);
         let addresses: BTreeSet<&String> =

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rushkv_protocol::address::canonical;
-use rushkv_protocol::rpc::{HAS_HINT, addresses};
+use rushkv_protocol::rpc::HAS_HINT;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Membership;
@@ -108,7 +108,7 @@ impl Membership {
         let state = self.view.local_member().map(|me| me.state.borrow().clone());
         let members = state.iter().flat_map(|state| self.members(state)).map(|member| member.address);
         let mut all: BTreeSet<String> = members.collect();
-        all.extend(join_all(self.options.peers.iter().map(|name| addresses(name))).await.concat());
+        all.extend(self.transport.all_addresses(&self.options.peers).await);
         all.retain(|address| canonical(address) != canonical(&self.options.advertise_addr));
         all
     }

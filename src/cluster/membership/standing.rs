@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rushkv_protocol::address::canonical;
-use rushkv_protocol::rpc::addresses;
 use tokio::time::sleep;
 
 use super::Membership;
@@ -81,8 +80,8 @@ impl Membership {
         // The members that a long-removed node knows may all have left since.
         if ask_all || (me.bootstrap.is_none() && !me.is_listed_in(state)) {
             let intent = JOINING.read(self.data_dir.path()).ok().flatten().unwrap_or_default();
-            let known = intent.addresses.iter().chain(&self.options.peers);
-            asked.extend(join_all(known.map(|name| addresses(name))).await.concat());
+            let known = [&intent.addresses[..], &self.options.peers[..]].concat();
+            asked.extend(self.transport.all_addresses(&known).await);
         }
         let members = &members;
         let answers = asked.iter().map(|address| async move {

@@ -9,9 +9,9 @@ use std::task::{Context, Poll};
 use futures_util::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::Name;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::lookup_host;
 use tonic::codegen::Service;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use crate::address::{HostPort, is_localhost};
 use crate::limits::MEMBERS_MAX;
@@ -40,37 +40,16 @@ pub async fn several(address: &str) -> Vec<SocketAddr> {
     else {
         return Vec::new();
     };
-    let mut found = resolve(&host, port).await.unwrap_or_default();
+    if_several(resolve(&host, port).await.unwrap_or_default())
+}
+
+/// Returns the distinct addresses if there are several, and otherwise nothing.
+pub fn if_several(mut found: Vec<SocketAddr>) -> Vec<SocketAddr> {
     // Keep the resolver's order, with which it spreads the load.
     let mut seen = BTreeSet::new();
     found.retain(|address| seen.insert(*address));
     found.truncate(if found.len() > 1 { MEMBERS_MAX } else { 0 });
     found
-}
-
-/// Returns all addresses that a `host:port` stands for. This is the address itself, unless its name has several.
-pub async fn addresses(address: &str) -> Vec<String> {
-    match &several(address).await[..] {
-        [] => vec![address.to_string()],
-        several => several.iter().map(ToString::to_string).collect(),
-    }
-}
-
-/// Connects to an address of the form `host:port`.
-///
-/// # Errors
-///
-/// Fails if the address is malformed, the host name can't be resolved, or the connection fails.
-pub async fn connect(address: &str) -> io::Result<TcpStream> {
-    let invalid =
-        |error| io::Error::new(io::ErrorKind::InvalidInput, format!("invalid address {address:?}: {error}"));
-    let HostPort { host, port } = HostPort::parse(address, None).map_err(invalid)?;
-    TcpStream::connect(&*resolve(&host, port).await?).await
-}
-
-/// Returns a channel that connects on first use, and reconnects when necessary. Must be called within a Tokio runtime.
-pub fn connect_lazy(endpoint: &Endpoint) -> Channel {
-    endpoint.connect_with_connector_lazy(connector(endpoint, None))
 }
 
 /// Returns the connector for the TCP connections of an endpoint. If `ip` is set, the host name is not resolved.

@@ -8,7 +8,7 @@ mod leader_hint;
 mod send_tracking;
 
 pub use attempt::{Failed, HAS_HINT, Kind, Limit, TlsMismatch, attempt, judge, late};
-pub use dns::{addresses, connect, connect_lazy, resolve};
+pub use dns::resolve;
 pub use known_revision::KnownRevision;
 pub use leader_hint::{CLUSTER, EPOCH, LEADER, Leader, NODE, PARTITION, REQUESTED_CLUSTER};
 pub use send_tracking::{Gate, GatedChannel};

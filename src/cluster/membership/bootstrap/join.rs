@@ -189,7 +189,7 @@ impl Membership {
     /// Sends `Hello` to all nodes behind these entries of `peers`.
     pub(super) async fn contact(&self, entries: &[String], channels: &mut Channels) -> Vec<PeerResponse> {
         let peer_state = self.peer_state();
-        let behind = join_all(entries.iter().map(|entry| rushkv_protocol::rpc::addresses(entry))).await;
+        let behind = join_all(entries.iter().map(|entry| self.transport.addresses(entry))).await;
         let mut ask = |entry: &String, address: String| {
             let (channel, entry) = (self.channel(channels, &address), entry.clone());
             let request = v1::HelloRequest { from: Some(peer_state.clone()) };
@@ -199,9 +199,22 @@ impl Membership {
             }
         };
         let asked: Vec<_> = (entries.iter().zip(behind))
-            .map(|(entry, addresses)| join_all(addresses.into_iter().map(|address| ask(entry, address))))
+            .map(|(entry, addresses)| {
+                join_all(addresses.into_iter().flatten().map(|address| ask(entry, address)))
+            })
             .collect();
-        let responses: Vec<Vec<PeerResponse>> = join_all(asked).await;
+        let mut responses: Vec<Vec<PeerResponse>> = join_all(asked).await;
+        // A name that is not resolved yet counts as silent. It may stand for several nodes, of which a connection by name
+        // would reach only one.
+        for (entry, responses) in entries.iter().zip(&mut responses) {
+            if responses.is_empty() {
+                responses.push(PeerResponse {
+                    entry: entry.clone(),
+                    address: entry.clone(),
+                    peer_state: None,
+                });
+            }
+        }
         // A name may have another address by the next round, and a connection to the old one may hang.
         channels.retain(|address, _| {
             responses.iter().flatten().any(|one| one.address == *address && one.peer_state.is_some())
