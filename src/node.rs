@@ -107,6 +107,9 @@ struct RecoveredState {
 impl Node {
     /// Opens the data directory, recovers it, and starts the node. When this returns, the node may not be ready for
     /// requests yet: see [`ClusterStatus::problems`].
+    ///
+    /// # Errors
+    /// [`Reason::InvalidArgument`] if the options or this program don't fit the data directory. Other reasons may pass.
     pub async fn open(options: Options, metrics: &prometheus::Registry) -> Result<Arc<Node>> {
         let register = |error: prometheus::Error| Error::new(Reason::Internal, error.to_string());
         let raft_metrics = raft::Metrics::register(metrics).map_err(register)?;
@@ -403,7 +406,10 @@ async fn transfer_leaderships(group: &raft::Group, deadline: Deadline) {
 }
 
 fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredState> {
-    let mut data_dir = DataDir::open(&options.data_dir, options.engine).map_err(refused)?;
+    let mut data_dir = DataDir::open(&options.data_dir, options.engine).map_err(|error| match error {
+        crate::storage::Error::Incompatible(why) => mismatch(why),
+        error => refused(error),
+    })?;
     let join_intent = JOINING.read(data_dir.path()).map_err(refused)?;
     if let Some(join_intent) =
         join_intent.as_ref().filter(|join_intent| join_intent.left_disk_id == data_dir.disk_id())
@@ -423,7 +429,7 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
     recovery::refuse_interrupted(data_dir.path()).map_err(refused)?;
     let identity = match Identity::read(data_dir.path()).map_err(refused)? {
         Some(identity) => {
-            identity.check(data_dir.path(), &options.name, data_dir.disk_id()).map_err(refused)?;
+            identity.check(data_dir.path(), &options.name, data_dir.disk_id()).map_err(mismatch)?;
             Some(identity)
         }
         None => None,
@@ -437,7 +443,7 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
     if let Some(me) = members.into_iter().find(|one| one.disk_id == data_dir.disk_id())
         && me.name != options.name
     {
-        return Err(refused(format!(
+        return Err(mismatch(format!(
             "the data directory {} takes part in a bootstrap as \"{2}\", but node_id is \"{1}\" (if empty, the \
              host name): if the host was renamed, set node_id = \"{2}\"; if the directory is a copy, start with \
              a new data_dir",
@@ -488,4 +494,9 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
         bootstrap,
         join_intent,
     })
+}
+
+/// Returns the error for options that don't fit the data directory.
+fn mismatch(message: String) -> Error {
+    Error::new(Reason::InvalidArgument, message)
 }

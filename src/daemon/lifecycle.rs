@@ -24,11 +24,12 @@ use crate::error::Result;
 use crate::replicas::problem::Problem;
 use crate::request::Deadline;
 use crate::storage;
+use crate::supervisor::Failure;
 
 /// The node operations that the lifecycle needs. They are documented at [`crate::node::Node`].
 pub trait ManagedNode: Send + Sync + 'static {
     fn problems(&self) -> Vec<Problem>;
-    fn failed(&self) -> impl Future<Output = String> + Send;
+    fn failed(&self) -> impl Future<Output = Failure> + Send;
     fn probe(&self) -> impl Future<Output = Result<()>> + Send;
     /// Resolves when the node can only continue after a restart of the process.
     fn restart_required(&self) -> impl Future<Output = ()> + Send {
@@ -101,6 +102,8 @@ pub enum Exit {
     Forced,
     /// The node failed and can't continue, for the given reason.
     Failed(String),
+    /// The node can't run with its settings, for the given reason.
+    Misconfigured(String),
 }
 
 /// The task that runs the servers until they are stopped.
@@ -123,8 +126,7 @@ pub struct Lifecycle<R> {
 enum Event {
     Tick,
     Requested(Request),
-    Failed(String),
-    ServersStopped(String),
+    Failed(Failure),
     Restart,
 }
 
@@ -134,7 +136,7 @@ impl<R: Requests> Lifecycle<R> {
     /// `serve` starts the servers. `reload` reloads the configuration and returns a summary for the status line.
     pub async fn run<W: ManagedNode>(
         mut self,
-        open: impl Future<Output = Result<Arc<W>, String>>,
+        open: impl Future<Output = Result<Arc<W>, Failure>>,
         serve: impl FnOnce(Arc<W>, Stop) -> Servers,
         mut reload: impl FnMut() -> String,
     ) -> Exit {
@@ -145,7 +147,7 @@ impl<R: Requests> Lifecycle<R> {
         let is_alive = Arc::downgrade(&alive);
         let pending_calls = move || is_alive.upgrade().map(|_| storage::in_flight_calls());
         if let Err(error) = hang_detector::watch(heartbeat.clone(), pending_calls) {
-            return self.failed(format!("can't start the watchdog thread: {error}"));
+            return self.failed(Failure::Fault(format!("can't start the watchdog thread: {error}")));
         }
         let node = match self.open(open, started, &mut reload).await {
             Ok(node) => node,
@@ -176,7 +178,7 @@ impl<R: Requests> Lifecycle<R> {
     /// Waits for the node to open, and extends the start timeout in the meantime.
     async fn open<W>(
         &mut self,
-        open: impl Future<Output = Result<Arc<W>, String>>,
+        open: impl Future<Output = Result<Arc<W>, Failure>>,
         started: Instant,
         reload: &mut impl FnMut() -> String,
     ) -> Result<Arc<W>, Exit> {
@@ -210,7 +212,8 @@ impl<R: Requests> Lifecycle<R> {
         }
     }
 
-    fn failed(&self, mut reason: String) -> Exit {
+    fn failed(&self, failure: Failure) -> Exit {
+        let mut reason = failure.to_string();
         // Add the hint for a full disk here, because any part of the node can report this error.
         if reason.contains(NO_SPACE) {
             reason += "; the disk of the data directory is full: free or add space, then start the node again; \
@@ -218,7 +221,10 @@ impl<R: Requests> Lifecycle<R> {
         }
         error!("{reason}");
         self.notifier.status(&reason);
-        Exit::Failed(reason)
+        match failure {
+            Failure::Fault(_) => Exit::Failed(reason),
+            Failure::Misconfiguration(_) => Exit::Misconfigured(reason),
+        }
     }
 
     /// Waits until the node is ready and notifies the service manager. Then runs the node until it is stopped or fails.
@@ -243,17 +249,17 @@ impl<R: Requests> Lifecycle<R> {
             let turn = tokio::select! {
                 biased;
                 reason = &mut failed => Event::Failed(reason),
-                exit = &mut servers => Event::ServersStopped(match exit {
+                exit = &mut servers => Event::Failed(Failure::Fault(match exit {
                     Ok(Ok(())) => "a server stopped unexpectedly".to_string(),
                     Ok(Err(reason)) => reason,
                     Err(error) => format!("a server task failed: {error}"),
-                }),
+                })),
                 request = self.requests.next() => Event::Requested(request),
                 () = &mut restart => Event::Restart,
                 _ = ticker.tick() => Event::Tick,
             };
             match turn {
-                Event::Failed(reason) | Event::ServersStopped(reason) => return self.failed(reason),
+                Event::Failed(reason) => return self.failed(reason),
                 Event::Requested(Request::Stop(signal)) => {
                     info!(signal, "stopping: finishing in-flight requests, then writing a checkpoint");
                     self.notifier.send(&[State::Stopping]);

@@ -37,6 +37,7 @@ use crate::api::server::grpc;
 use crate::cluster::options::{Options, Security};
 use crate::config::{self, Config, LoadedConfig, Problem, Sources};
 use crate::node::{Node, recorded_name};
+use crate::supervisor::Failure;
 use crate::{dev_build, disk, error, limits, metrics};
 use admin_socket::AdminSocket;
 use args::Args;
@@ -202,6 +203,7 @@ fn start(sources: Sources, mut loaded: LoadedConfig) -> ExitCode {
         // Exit immediately. After a failure, data that is still in memory must not be written. All acknowledged writes
         // are in the log.
         Exit::Forced | Exit::Failed(_) => process::exit(EXIT_FAILED),
+        Exit::Misconfigured(_) => process::exit(EXIT_CONFIG),
     }
 }
 
@@ -281,9 +283,9 @@ async fn serve(
             let opened = Node::open(options, &registry).await;
             let node = opened.map_err(|error| open_error(&config.data_dir, &error))?;
             if node.view.metadata().is_ok_and(|state| state.members.len() > 1) {
-                security::check_transition(&config, &security)?;
+                security::check_transition(&config, &security).map_err(Failure::Misconfiguration)?;
             }
-            security::record(&config, &security).map(|()| node)
+            security::record(&config, &security).map(|()| node).map_err(Failure::Fault)
         }
     };
     let lifecycle = Lifecycle {
@@ -348,8 +350,12 @@ fn prepare_data_dir(dir: &Path) -> Result<(), String> {
     })
 }
 
-fn open_error(dir: &Path, error: &error::Error) -> String {
-    format!("data_dir = \"{}\": the node can't be opened: {error}", dir.display())
+fn open_error(dir: &Path, error: &error::Error) -> Failure {
+    let reason = format!("data_dir = \"{}\": the node can't be opened: {error}", dir.display());
+    match error.reason {
+        error::Reason::InvalidArgument => Failure::Misconfiguration(reason),
+        _ => Failure::Fault(reason),
+    }
 }
 
 /// Creates a runtime with one worker thread for every two cores. Other threads run the log writer, the storage engine's

@@ -18,6 +18,7 @@ use crate::metrics::Grpc;
 use crate::node::Node;
 use crate::replicas::problem::Problem;
 use crate::request::Deadline;
+use crate::supervisor::Failure;
 
 /// Time for in-flight requests to finish when the servers stop. It equals the default deadline of a request.
 pub const DRAIN: Duration = limits::CALL_DEADLINE_DEFAULT;
@@ -27,7 +28,7 @@ impl ManagedNode for Node {
         self.status.problems()
     }
 
-    fn failed(&self) -> impl Future<Output = String> + Send {
+    fn failed(&self) -> impl Future<Output = Failure> + Send {
         self.supervisor.failed()
     }
 

@@ -190,7 +190,7 @@ mod tests {
         node.view.local_member().unwrap().meta.quarantine("a test".into()).await.unwrap();
         let limit = Duration::from_secs(60);
         let why = tokio::time::timeout(limit, node.supervisor.failed()).await.expect("the process ends");
-        assert!(why.contains("is quarantined: a test"), "{why}");
+        assert!(why.to_string().contains("is quarantined: a test"), "{why}");
         // Ignore the result, because the node has failed.
         let _ = node.shutdown(Instant::now() + limit).await;
     }

@@ -213,6 +213,26 @@ fn second_daemon_on_the_same_data_is_rejected() {
     assert_eq!(first.wait().code(), Some(0));
 }
 
+/// The systemd unit restarts the daemon for ever, unless it exits with 78.
+#[test]
+fn only_settings_that_can_never_work_exit_with_78() {
+    let mut first = Daemon::start(&["-data=data", "-id=first"]);
+    first.wait_for_notification(0, "READY=1");
+    first.signal(Signal::TERM);
+    first.wait();
+    let data = format!("-data={}", first.dir.path().join("data").display());
+    for (flags, code, why) in [
+        (["-id=other", "--set=weight=1"], 78, "belongs to node"),
+        (["-id=first", "--set=storage.engine=sled"], 78, "was written with fjall"),
+        // No host has this address, which is reserved for documentation.
+        (["-id=first", "--set=metrics.addr=192.0.2.1:9180"], 1, "no such address"),
+    ] {
+        let mut daemon = Daemon::start(&[&data, flags[0], flags[1]]);
+        assert_eq!(daemon.wait().code(), Some(code), "{}", daemon.log());
+        assert!(daemon.log().contains(why), "{}", daemon.log());
+    }
+}
+
 #[test]
 fn daemon_starts_again_after_a_kill() {
     let mut dir = TempDir::new().expect("temporary directory");

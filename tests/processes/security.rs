@@ -240,7 +240,7 @@ mod slow {
         node.start();
         let code = tokio::task::block_in_place(|| node.wait_for_exit(WAIT_MAX));
         let log = node.log();
-        assert!(code == Some(1) && log.contains("set security.transition = \"accept\""), "{code:?}: {log}");
+        assert!(code == Some(78) && log.contains("set security.transition = \"accept\""), "{code:?}: {log}");
         node.set(TRANSITION, Some("accept"));
         node.start();
         cluster.wait_until_serving().await;

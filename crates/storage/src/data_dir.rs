@@ -60,8 +60,9 @@ impl DataDir {
     /// [`super::open`]. The write-ahead log creates its own directory.
     ///
     /// # Errors
-    /// [`Error::Refused`] if the directory is in use, incomplete or not accessible, belongs to another program, or was
-    /// written with another engine or by a newer version. [`Error::Corrupt`] if the file `VERSION` is corrupted.
+    /// [`Error::Refused`] if the directory is in use, incomplete or not accessible, or belongs to another program.
+    /// [`Error::Incompatible`] if it was written with another engine or in another format. [`Error::Corrupt`] if the file
+    /// `VERSION` is corrupted.
     pub fn open(path: &Path, engine: Kind) -> Result<DataDir> {
         let context = Context { path, engine };
         disk::create_dir_all(path).map_err(|error| context.io("creating it", error))?;
@@ -312,6 +313,10 @@ impl Context<'_> {
         Error::Refused(format!("data directory {} {what}", self.path.display()))
     }
 
+    fn incompatible(&self, what: impl std::fmt::Display) -> Error {
+        Error::Incompatible(format!("data directory {} {what}", self.path.display()))
+    }
+
     fn corrupt(&self, problem: &str) -> Error {
         let message = format!(
             "data directory {}: {VERSION} can't be read: {problem}; restore this file from a backup, or {START_OVER}",
@@ -455,7 +460,7 @@ impl Context<'_> {
     fn check_format(&self, text: &str) -> Result<String> {
         let format = parse(text).map_err(|problem| self.corrupt(&problem))?;
         if format.version > FORMAT_VERSION {
-            return Err(self.refused(format_args!(
+            return Err(self.incompatible(format_args!(
                 "was written by a newer rushkv (format {}, this one reads up to {FORMAT_VERSION}); start that \
                  version",
                 format.version
@@ -465,7 +470,7 @@ impl Context<'_> {
             return Err(self.corrupt("its checksum does not match"));
         }
         if format.version < FORMAT_VERSION {
-            return Err(self.refused(format_args!(
+            return Err(self.incompatible(format_args!(
                 "was written by an older rushkv (format {}, this one reads {FORMAT_VERSION}); export the keys with \
                  that version, and import them into a cluster with empty data directories",
                 format.version
@@ -475,7 +480,7 @@ impl Context<'_> {
             return Err(self.corrupt("a line is missing"));
         };
         if engine != self.engine.to_string() {
-            return Err(self.refused(format_args!(
+            return Err(self.incompatible(format_args!(
                 "was written with {engine}, but storage.engine is {}; set storage.engine = \"{engine}\", or give \
                  this node a new data_dir",
                 self.engine

@@ -153,6 +153,9 @@ pub enum Error {
     /// closed. If the user can fix the problem, the message includes a hint.
     #[error("{0}")]
     Refused(String),
+    /// The data directory needs another engine or another version of the program. The message says which.
+    #[error("{0}")]
+    Incompatible(String),
 }
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -277,7 +277,7 @@ impl ClusterStatus {
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         if let Some(failure) = self.supervisor.failure() {
-            problems.push(Problem::new(kinds::NODE_FAILED, failure));
+            problems.push(Problem::new(kinds::NODE_FAILED, failure.to_string()));
         }
         if self.router.leaders.is_closed() {
             problems.push(Problem::new(kinds::SHUTTING_DOWN, "the node is stopping"));

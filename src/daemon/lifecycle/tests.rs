@@ -25,9 +25,9 @@ impl ManagedNode for FakeNode {
         self.problems.lock().clone()
     }
 
-    async fn failed(&self) -> String {
+    async fn failed(&self) -> Failure {
         self.failure.notified().await;
-        "fsync of the log failed".to_string()
+        Failure::Fault("fsync of the log failed".to_string())
     }
 
     async fn restart_required(&self) {
@@ -108,7 +108,7 @@ fn start_with(open: Result<(), String>, node: Arc<FakeNode>) -> Run {
         let (requests_done, break_servers) = (requests_done.clone(), break_servers.clone());
         let opening = async move {
             opened.notified().await;
-            open.map(|()| node)
+            open.map(|()| node).map_err(Failure::Fault)
         };
         let serve = move |_node, stop| {
             tokio::spawn(async move {

@@ -274,11 +274,11 @@ async fn two_clusters_join_each_other_concurrently(engine: Engine) {
     }
 }
 
-/// Waits until the node exits with code 1, and checks that its log contains every string in `why`.
+/// Waits until the node exits with code 78, and checks that its log contains every string in `why`.
 fn expect_startup_error(node: &mut Daemon, why: &[&str]) {
     let code = node.wait_for_exit(CRASH_TIMEOUT);
     let log = node.log();
-    assert_eq!(code, Some(1), "{log}");
+    assert_eq!(code, Some(78), "{log}");
     for part in why {
         assert!(log.contains(part), "the log does not contain {part:?}:\n{log}");
     }

@@ -7,7 +7,7 @@ use crate::{Batch, DataDir, Error, FORMAT_VERSION, Kind, Options};
 
 fn refusal(path: &Path, kind: Kind) -> String {
     match DataDir::open(path, kind) {
-        Err(Error::Refused(message)) => {
+        Err(Error::Refused(message) | Error::Incompatible(message)) => {
             assert!(
                 message.contains(&path.display().to_string()),
                 "the error names the directory: {message}"
@@ -111,7 +111,7 @@ fn corrupted_version_file_is_detected() {
         match DataDir::open(root.path(), Kind::Memory) {
             Err(Error::Corrupt { message, .. }) => assert!(message.contains("VERSION"), "{message}"),
             // A flipped bit can make the version look newer.
-            Err(Error::Refused(message)) => assert!(message.contains("newer"), "{message}"),
+            Err(Error::Incompatible(message)) => assert!(message.contains("newer"), "{message}"),
             other => panic!("byte {at}: {other:?}"),
         }
     }

@@ -162,7 +162,7 @@ impl Membership {
         };
         match step {
             BootstrapStep::Wait(what) => self.set_waiting_for(what),
-            BootstrapStep::Refuse(why) => self.supervisor.fail(why),
+            BootstrapStep::Refuse(why) => self.supervisor.reject_configuration(why),
             BootstrapStep::Bootstrap { members, replaces } => {
                 self.create_cluster(members, replaces, channels).await?
             }
@@ -331,7 +331,7 @@ impl Membership {
             return Ok(false);
         }
         if let Err(copy) = self.reject_copies().await {
-            self.supervisor.fail(copy.to_string());
+            self.supervisor.reject_configuration(copy.to_string());
             return Ok(false);
         }
         let command = meta::Command::UpdateMember {

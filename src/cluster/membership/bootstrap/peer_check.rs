@@ -76,7 +76,7 @@ impl Membership {
             }
             // With other members, the node keeps running, because they depend on it.
             PeerCheck::Conflict(why) if is_new && me.members.len() == 1 => {
-                self.supervisor.fail(why);
+                self.supervisor.reject_configuration(why);
                 None
             }
             PeerCheck::Conflict(why) => Some(Problem::new(kinds::PEER_IN_OTHER_CLUSTER, why)),
