@@ -219,10 +219,9 @@ def misconfigure(subtests, node):
         node.systemctl("restart", UNIT, ok=None)
         line = node.await_journal("was written with fjall", since)
         print(line.strip())
-        node.await_journal("Start request repeated too quickly", since, seconds=40)
-        assert node.state()["ActiveState"] == "failed", node.state()
+        state = node.state()
+        assert state["ActiveState"] == "failed" and state["ExecMainStatus"] == "78", state
         machine.run(["rm", OVERRIDE])
-        node.systemctl("reset-failed", UNIT)
         node.systemctl("start", UNIT)
         node.expect_value("first", "word")
 
@@ -270,8 +269,6 @@ def stop(subtests, node):
 
 def secure(subtests, node):
     machine = node.machine
-    # systemd permits five starts within 30 seconds. This command resets the counter.
-    node.systemctl("reset-failed", UNIT)
     with subtests.test("a node that only this machine could reach does not open to other hosts without a secret file"):
         machine.put(OVERRIDE, 'addr = "0.0.0.0:8080"\nadvertise_addr = "localhost:8080"\n')
         since = machine.now()
@@ -282,7 +279,6 @@ def secure(subtests, node):
     with subtests.test("an upgrade does not stop a node that other hosts can reach, even if it has no secret file"):
         # Earlier versions did not record who could reach the node.
         machine.run(["rm", f"{DATA}/ACCESS"])
-        node.systemctl("reset-failed", UNIT)
         node.systemctl("start", UNIT)
         pid, since = node.pid(), machine.now()
         node.dpkg("-i", "/root/rushkv.deb")
@@ -299,7 +295,6 @@ def secure(subtests, node):
         node.systemctl("stop", UNIT)
         errors = node.cli("get", "first", ok=(5,)).stderr
         assert f"unix:{SOCKET}" in errors, errors
-        node.systemctl("reset-failed", UNIT)
         node.systemctl("start", "--no-block", UNIT)
         poll("the node answers", lambda: node.cli("get", "first", ok=None).returncode == 0, 60)
         node.await_active()
@@ -319,7 +314,6 @@ def secure(subtests, node):
         # Copying the file back restores the service's access.
         machine.run(["cp", "/root/cluster.secret", SECRET])
         machine.run(["rm", OVERRIDE])
-        node.systemctl("reset-failed", UNIT)
         node.systemctl("start", UNIT)
         node.expect_value("first", "word")
 
