@@ -179,6 +179,13 @@ def test_a_disaster(subtests, minio, scratch):
         assert revisions[1] > revisions[0] + 100_000, revisions
 
 
+def test_two_providers_with_the_same_bucket(scratch, monkeypatch, node):
+    for site in ("first", "second"):
+        with s3("rclone", scratch / site, monkeypatch):
+            ctl("-s", node.address, "backup", "create", "s3://bucket")
+            assert states("s3://bucket") == ["complete"]
+
+
 def test_a_slow_target(subtests, minio):
     url = "s3://bucket/slow"
     with (

@@ -43,6 +43,10 @@ trait Store: Send + Sync {
     /// Returns the directories that are not empty.
     fn directories(&self) -> BoxFuture<'_, io::Result<Vec<String>>>;
     fn files(&self, directory: &str) -> BoxFuture<'_, io::Result<Vec<File>>>;
+    /// Returns the server, if the URL alone does not say where the files are. Otherwise, it is empty.
+    fn endpoint(&self) -> &str {
+        ""
+    }
 }
 
 #[derive(Clone)]
@@ -81,8 +85,9 @@ impl Target {
         Ok(Target { url, store, key: Arc::new(key) })
     }
 
+    /// Identifies the place. It includes the endpoint, because two providers can have buckets with the same name.
     pub fn url_hash(&self) -> u64 {
-        xxh3_64(self.url.as_bytes())
+        xxh3_64(format!("{}{}", self.store.endpoint(), self.url).as_bytes())
     }
 
     /// Returns the error for a file that is missing, corrupted or forged.

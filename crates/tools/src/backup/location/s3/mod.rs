@@ -30,6 +30,8 @@ pub(super) struct Bucket {
     store: Arc<PrefixStore<AmazonS3>>,
     /// Has no limit on silence, because a server is silent during an upload.
     uploads: PrefixStore<AmazonS3>,
+    /// Empty for AWS itself, where the name of a bucket is unique.
+    endpoint: String,
 }
 
 impl Bucket {
@@ -43,14 +45,15 @@ impl Bucket {
         {
             return Err(io::Error::other("the name of the bucket is invalid; use s3://BUCKET/PREFIX"));
         }
-        let mut is_plain = false;
+        let mut endpoint = String::new();
         for name in ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"] {
             let Ok(url) = std::env::var(name) else { continue };
             if !url.parse::<hyper::Uri>().is_ok_and(|uri| uri.scheme().is_some()) {
                 return Err(io::Error::other(format!("{name} is not a URL such as https://s3.example.com")));
             }
-            is_plain = url.starts_with("http://");
+            endpoint = url.trim_end_matches('/').to_ascii_lowercase();
         }
+        let is_plain = endpoint.starts_with("http://");
         let prefix = Path::parse(prefix).map_err(io::Error::other)?;
         let retry = RetryConfig { retry_timeout: SILENCE_MAX, ..RetryConfig::default() };
         // As in the AWS tools, an endpoint that starts with http:// needs no further permission. The limit on the total
@@ -68,7 +71,7 @@ impl Bucket {
             )
             .with_http_connector(listing::Connector);
         let open = |builder| build(builder, is_plain).map(|store| PrefixStore::new(store, prefix.clone()));
-        Ok(Bucket { store: Arc::new(open(store)?), uploads: open(uploads)? })
+        Ok(Bucket { store: Arc::new(open(store)?), uploads: open(uploads)?, endpoint })
     }
 }
 
@@ -86,6 +89,10 @@ fn build(builder: AmazonS3Builder, is_plain: bool) -> io::Result<AmazonS3> {
 }
 
 impl Store for Bucket {
+    fn endpoint(&self) -> &str {
+        &self.endpoint
+    }
+
     fn create_directory(&self, _: &str) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async { Ok(()) })
     }
