@@ -23,6 +23,8 @@ pub(super) enum Lack {
     /// The replica has not responded since its leader was elected, or since it was added.
     NoResponseYet,
     Silent,
+    /// The replica has no entry yet, or needs a snapshot. It can lack any amount of data, however few entries that is.
+    Empty,
     Behind,
 }
 
@@ -30,7 +32,7 @@ impl Lack {
     /// Returns how long the replica has to be in this state before it counts as missing.
     pub(super) fn delay(self) -> Duration {
         match self {
-            Lack::NoResponseYet => SILENT_MAX,
+            Lack::NoResponseYet | Lack::Empty => SILENT_MAX,
             Lack::Silent => Duration::ZERO,
             Lack::Behind => BURST_MAX,
         }
@@ -39,7 +41,7 @@ impl Lack {
     pub(super) fn description(self) -> &'static str {
         match self {
             Lack::NoResponseYet | Lack::Silent => "does not respond",
-            Lack::Behind => "is catching up",
+            Lack::Empty | Lack::Behind => "is catching up",
         }
     }
 }
@@ -48,6 +50,12 @@ impl Lack {
 /// committed yet do not count, because thousands of them can be in flight under load.
 pub(crate) fn missing_entries(status: &Status, replica: ReplicaId) -> u64 {
     status.committed.map_or(0, |committed| committed.index).saturating_sub(status.matched(replica))
+}
+
+fn is_empty(status: &Status, replica: ReplicaId) -> bool {
+    let matched = status.matched(replica);
+    let needs_snapshot = status.purged.is_some_and(|purged| matched < purged.index);
+    missing_entries(status, replica) > 0 && (matched == 0 || needs_snapshot)
 }
 
 /// Returns the desired replicas of a group that are silent or behind, as seen by its leader. Returns none if the group
@@ -61,10 +69,9 @@ pub(super) fn unhealthy_replicas(here: ReplicaId, desired: &Desired, status: &St
         let silent = status.answered.iter().find(|(id, _)| *id == replica).map(|(_, ago)| *ago);
         match silent {
             _ if replica == here => None,
-            Some(silent) if silent <= SILENT_MAX => {
-                (missing_entries(status, replica) > BEHIND_MAX).then_some(Lack::Behind)
-            }
-            Some(_) => Some(Lack::Silent),
+            Some(silent) if silent > SILENT_MAX => Some(Lack::Silent),
+            Some(_) if is_empty(status, replica) => Some(Lack::Empty),
+            Some(_) => (missing_entries(status, replica) > BEHIND_MAX).then_some(Lack::Behind),
             None => Some(Lack::NoResponseYet),
         }
     };
@@ -146,6 +153,20 @@ mod tests {
         assert_eq!(lacks((THIRD, 50_000, None)), [(NodeId(3), Lack::NoResponseYet)]);
         let follower = Status { role: Role::Follower, ..leader(&[]) };
         assert_eq!(unhealthy_replicas(HERE, &wanted, &follower), [], "only the leader knows");
+    }
+
+    #[test]
+    fn a_replica_without_data_is_missing_although_the_log_is_short() {
+        let wanted = desired(&[HERE, SECOND]);
+        let entry = |index| Some(LogId { term: 1, index });
+        let lacks = |matched, purged| {
+            let status =
+                Status { committed: entry(400), purged, ..leader(&[(SECOND, matched, Some(RECENT))]) };
+            unhealthy_replicas(HERE, &wanted, &status)
+        };
+        assert_eq!(lacks(0, None), [(NodeId(2), Lack::Empty)]);
+        assert_eq!(lacks(299, entry(300)), [(NodeId(2), Lack::Empty)]);
+        assert_eq!(lacks(300, entry(300)), []);
     }
 
     #[test]
