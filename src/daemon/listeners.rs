@@ -3,7 +3,7 @@
 //! immediately, so that clients try another node.
 
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio::net::{TcpListener, TcpSocket};
 
@@ -24,12 +24,16 @@ const BACKLOG: u32 = 1024;
 /// Binds one of the addresses that `addr` resolves to. `key` is the configuration key that `addr` comes from. IPv4 is
 /// preferred, as in Go, because the original clients resolve "localhost" to an IPv4 address.
 pub async fn bind(key: &'static str, addr: &HostPort) -> Result<Port, String> {
-    let candidates = resolve(&addr.host, addr.port).await.map_err(|error| {
+    let mut candidates = resolve(&addr.host, addr.port).await.map_err(|error| {
         format!(
             "{key} = \"{addr}\": can't resolve the host name {}: {error}; use another name or an IP address",
             addr.host
         )
     })?;
+    // `[::]` stands for all addresses of both families, so it also has to work on a kernel without IPv6.
+    if candidates.iter().any(|candidate| candidate.ip() == Ipv6Addr::UNSPECIFIED) {
+        candidates.push((Ipv4Addr::UNSPECIFIED, addr.port).into());
+    }
     let mut last = io::Error::from(ErrorKind::AddrNotAvailable);
     for candidate in candidates {
         match socket(candidate) {
@@ -101,6 +105,13 @@ mod tests {
     async fn prefers_ipv4() {
         let listener = bind("addr", &host_port("localhost:0")).await.unwrap();
         assert!(listener.local_addr().unwrap().is_ipv4());
+    }
+
+    #[tokio::test]
+    async fn all_addresses_include_those_of_ipv4() {
+        let listener = bind("addr", &host_port("[::]:0")).await.unwrap().listen().unwrap();
+        let port = listener.local_addr().unwrap().port();
+        tokio::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.unwrap();
     }
 
     #[tokio::test]
