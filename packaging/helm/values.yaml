@@ -1,5 +1,12 @@
 # docs/operations/kubernetes.md shows how to install this chart.
 
+# For the condition of an application's chart that depends on this one. This chart does not read it.
+enabled: true
+
+# The name of the StatefulSet, and the start of all other names, written NAME below. The default is the name of the release. As a
+# subchart, it is RELEASE-rushkv. Don't change it after the installation.
+fullnameOverride: ""
+
 # Build the image from the Dockerfile, and push it to a registry that your cluster can reach.
 image:
   repository: ""
@@ -11,7 +18,7 @@ image:
 # The number of nodes. New nodes join automatically.
 #
 # BEFORE YOU LOWER IT, remove the nodes with the highest numbers from the cluster, one at a time:
-#     kubectl exec RELEASE-0 -- rushkvctl cluster leave RELEASE-4 --wait
+#     kubectl exec NAME-0 -- rushkvctl cluster leave NAME-4 --wait
 # Otherwise, the keys that these nodes hold can't be read or written until you raise the number again.
 replicas: 3
 
@@ -29,8 +36,62 @@ resources:
   requests: {cpu: 500m, memory: 1Gi}
   limits: {memory: 1Gi}
 
+# Labels for all objects and pods.
+commonLabels: {}
+
+# For all pods: the nodes, the job for users, and backups.
+podLabels: {}
+podAnnotations: {}
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
+# Any ids work. If the platform assigns them, as OpenShift does, set all three to null. The pods read their Secrets through fsGroup.
+podSecurityContext:
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  runAsNonRoot: true
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+# The pods need no permission in Kubernetes. An account can give backups access to S3.
+serviceAccount:
+  create: false
+  # The default is NAME if the chart creates the account, and otherwise the default account of the namespace.
+  name: ""
+  annotations: {}
+
+# Only for the pods of the nodes.
+affinity: {}
+# Without a labelSelector, a constraint selects the nodes of this cluster.
+topologySpreadConstraints:
+  - {topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: DoNotSchedule, nodeTaintsPolicy: Honor}
+  - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, nodeTaintsPolicy: Honor}
+# A pod waits up to 110 s until the cluster can do without it, and a clean stop takes up to 50 s.
+terminationGracePeriodSeconds: 160
+initContainers: []
+extraContainers: []
+extraVolumes: []
+extraVolumeMounts: []
+
+# The Service NAME, which leads to a node that is ready. For clients outside Kubernetes, add their name for it to RUSHKV__TLS__NAMES.
+service:
+  type: ClusterIP
+  annotations: {}
+
+# The DNS domain of Kubernetes, for the names in the certificates.
+clusterDomain: cluster.local
+
+# Limits who can connect to the nodes, besides the pods of this chart. Both lists have the form of "from" in a NetworkPolicy.
+networkPolicy:
+  enabled: false
+  # For the API. The default is all pods of the namespace.
+  clients: [{podSelector: {}}]
+  # For the metrics. Add Prometheus here.
+  metrics: []
 
 # Variables for the nodes, with their values in quotes. See docs/reference/configuration.md. RUSHKV__TLS__NAMES adds to the names of the
 # Services. Those that start with RUSHKV__CLUSTER__ matter only for a new cluster; later, use rushkvctl cluster set.
@@ -38,15 +99,16 @@ env: {}
 
 # Existing Secrets. The script create-secrets makes them with these default names.
 secrets:
-  # RELEASE-cluster, with the key cluster.secret.
+  # NAME-cluster, with the key cluster.secret.
   cluster: ""
-  # RELEASE-clients, with the key NAME.token for each user. Backups also need backup.url, and the ServiceMonitor needs ca.pem.
+  # NAME-clients, with the key USER.token for each user. Backups also need backup.url, and the ServiceMonitor needs ca.pem.
   clients: ""
-  # RELEASE-backup-key, with the key backup.key.
+  # NAME-backup-key, with the key backup.key.
   backupKey: ""
 
 # A job gives these users exactly these rules and tokens, after each installation and upgrade. A user's token is in the key
-# NAME.token of the Secret for clients. The optional list tokenKeys names other keys instead.
+# USER.token of the Secret for clients. The optional fields secret and tokenKeys name another Secret and other keys instead. The
+# Secret of the user backup also needs the key backup.url.
 users:
   - name: app
     allow: ["read,write *"]

@@ -87,6 +87,8 @@ def control_plane(scratch):
             "--cert-dir=certificates",
             "--token-auth-file=tokens",
             "--authorization-mode=RBAC",
+            # This is the default from version 1.35 on.
+            "--feature-gates=PodTopologyLabelsAdmission=true",
             "--service-account-key-file=accounts.key",
             "--service-account-signing-key-file=accounts.key",
             "--service-account-issuer=https://localhost",

@@ -47,6 +47,8 @@ class Kubelet:
         self.pods = {}
         # The names of pods that must not start yet.
         self.held = set()
+        # The hosts of pods, by the names of the pods. Others run on a host without a zone.
+        self.placement = {}
         # What has gone wrong in this module.
         self.errors = []
         self.stopping = threading.Event()
@@ -145,15 +147,22 @@ class Pod(threading.Thread):
         """Run a command in the container, like `kubectl exec`."""
         user = self.spec["securityContext"]
         enter = ["nsenter", f"--target={self.process.pid}", "--net", "--mount", "--uts", "--root", "--wd"]
-        enter += [f"--setuid={user['runAsUser']}", f"--setgid={user['runAsGroup']}"]
+        enter += [
+            "setpriv",
+            f"--reuid={user['runAsUser']}",
+            f"--regid={user['runAsGroup']}",
+            f"--groups={user['fsGroup']}",
+        ]
         return run(
             [*enter, "env", "-i", *(f"{name}={value}" for name, value in self.variables.items()), *command], **options
         )
 
     def run(self):
         try:
-            target = {"kind": "Node", "name": "test"}
+            target = {"kind": "Node", "name": self.kubelet.placement.get(self.name, "test")}
             self.api.send("POST", f"{self.url}/binding", {"metadata": {"name": self.name}, "target": target})
+            # The binding adds labels.
+            self.item = self.api.get(self.url) or self.item
             self._supervise()
             while not self.deleted.wait(0.2) and not self.kubelet.stopping.is_set():
                 pass
@@ -199,6 +208,10 @@ class Pod(threading.Thread):
             match variable:
                 case {"valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}:
                     value = self.name
+                case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
+                    value = self.item["metadata"]["labels"].get(
+                        re.fullmatch(r"metadata\.labels\['(.*)'\]", path)[1], ""
+                    )
                 case {"valueFrom": {"secretKeyRef": reference}}:
                     value = self._data("secrets", reference["name"])[reference["key"]]
                 case _:
@@ -247,7 +260,8 @@ class Pod(threading.Thread):
         steps += [f"ip address add {self.address}/24 dev eth0", "ip link set eth0 up"]
         steps.append(f"nsenter --target={os.getpid()} --net ip link set {port} master pods up")
         user = "{runAsUser}:{runAsGroup}".format(**self.spec["securityContext"])
-        steps.append(f'exec chroot --userspec={user} {self.root} env -i "$@"')
+        groups = self.spec["securityContext"]["fsGroup"]
+        steps.append(f'exec chroot --groups={groups} --userspec={user} {self.root} env -i "$@"')
         command = [*(f"{name}={value}" for name, value in self.variables.items()), *self.container["command"]]
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen(

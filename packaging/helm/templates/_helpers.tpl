@@ -1,37 +1,83 @@
+{{/* The name of the nodes, and the start of all other names. As a subchart, it leaves the release's name to the application. */}}
+{{- define "rushkv.fullname" -}}
+{{- $default := ternary .Release.Name (printf "%s-%s" .Release.Name .Chart.Name) .Chart.IsRoot -}}
+{{ .Values.fullnameOverride | default $default }}
+{{- end }}
+
+{{/* The labels that select all pods of this cluster. The chart's name is its alias, so an application can have two clusters. */}}
+{{- define "rushkv.instance" -}}
+app.kubernetes.io/name: {{ .Chart.Name | quote }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
 {{/* The labels that select the pods of one component. Takes a list of the root and the component. */}}
 {{- define "rushkv.selector" -}}
-app.kubernetes.io/name: rushkv
-app.kubernetes.io/instance: {{ (first .).Release.Name }}
+{{ include "rushkv.instance" (first .) }}
 app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* The labels of an object, as JSON. Takes a list of the root, the component and further labels. The selector takes precedence. */}}
+{{- define "rushkv.labels" -}}
+{{- $root := first . }}
+{{- $selector := include "rushkv.selector" (list $root (index . 1)) | fromYaml }}
+{{- merge $selector (last .) $root.Values.commonLabels | toJson }}
+{{- end }}
+
+{{/* The metadata of a pod. Takes a list of the root and the component. */}}
+{{- define "rushkv.podMetadata" -}}
+{{- $values := (first .).Values -}}
+labels: {{ include "rushkv.labels" (append . $values.podLabels) }}
+{{- with $values.podAnnotations }}
+annotations: {{ toJson . }}
+{{- end }}
 {{- end }}
 
 {{/* The name of the headless Service, which leads to all nodes. A pod's name goes in front of it. */}}
 {{- define "rushkv.domain" -}}
-{{ .Release.Name }}-nodes.{{ .Release.Namespace }}.svc
+{{ include "rushkv.fullname" . }}-nodes.{{ .Release.Namespace }}.svc
 {{- end }}
 
 {{- define "rushkv.clusterSecret" -}}
-{{ .Values.secrets.cluster | default (printf "%s-cluster" .Release.Name) }}
+{{ .Values.secrets.cluster | default (printf "%s-cluster" (include "rushkv.fullname" .)) }}
 {{- end }}
 
 {{- define "rushkv.clientsSecret" -}}
-{{ .Values.secrets.clients | default (printf "%s-clients" .Release.Name) }}
+{{ .Values.secrets.clients | default (printf "%s-clients" (include "rushkv.fullname" .)) }}
 {{- end }}
 
-{{/* What all pods have in common. It meets the pod security level "restricted". */}}
+{{/* The Secret with the token of a user. Takes a list of the root and the user's name. */}}
+{{- define "rushkv.userSecret" -}}
+{{- $secret := include "rushkv.clientsSecret" (first .) }}
+{{- range (first .).Values.users }}
+  {{- if and (eq .name (last $)) .secret }}
+    {{- $secret = .secret }}
+  {{- end }}
+{{- end }}
+{{- $secret }}
+{{- end }}
+
+{{/* Empty if the pods use the default account of their namespace. */}}
+{{- define "rushkv.serviceAccount" -}}
+{{ .Values.serviceAccount.name | default (ternary (include "rushkv.fullname" .) "" .Values.serviceAccount.create) }}
+{{- end }}
+
+{{/* What all pods have in common. By default, it meets the pod security level "restricted". */}}
 {{- define "rushkv.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
-imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
-nodeSelector: {{ toJson .Values.nodeSelector }}
-tolerations: {{ toJson .Values.tolerations }}
+{{- range $field, $value := dict
+  "imagePullSecrets" .Values.image.pullSecrets
+  "nodeSelector" .Values.nodeSelector
+  "priorityClassName" .Values.priorityClassName
+  "securityContext" .Values.podSecurityContext
+  "serviceAccountName" (include "rushkv.serviceAccount" .)
+  "tolerations" .Values.tolerations
+}}
+{{- /* The API server drops empty fields, which tools for GitOps would report as a difference. */}}
+{{- if $value }}
+{{ $field }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{/* What all containers have in common. */}}
@@ -40,8 +86,7 @@ tolerations: {{ toJson .Values.tolerations }}
 image: {{ printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+{{- with .Values.securityContext }}
+securityContext: {{ toJson . }}
+{{- end }}
 {{- end }}

@@ -1,3 +1,4 @@
+{{- $name := include "rushkv.fullname" . }}
 {{- with .Values.backup }}
 {{- if or .url .restore }}
 {{- if not (or (hasPrefix "s3://" .url) (and .claim (regexMatch "^/backup(/|$)" .url))) }}
@@ -6,8 +7,9 @@
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ $.Release.Name }}-backup
-  labels: {{- include "rushkv.selector" (list $ "backup") | nindent 4 }}
+  name: {{ $name }}-backup
+  namespace: {{ $.Release.Namespace | quote }}
+  labels: {{ include "rushkv.labels" (list $ "backup" dict) }}
 spec:
   replicas: 1
   # The claim may allow only one pod.
@@ -16,7 +18,7 @@ spec:
     matchLabels: {{- include "rushkv.selector" (list $ "backup") | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "rushkv.selector" (list $ "backup") | nindent 8 }}
+      {{- include "rushkv.podMetadata" (list $ "backup") | nindent 6 }}
     spec:
       {{- include "rushkv.pod" $ | nindent 6 }}
       containers:
@@ -32,7 +34,7 @@ spec:
           env:
             - name: RUSHKV_URL
               valueFrom:
-                secretKeyRef: {name: {{ include "rushkv.clientsSecret" $ }}, key: backup.url}
+                secretKeyRef: {name: {{ include "rushkv.userSecret" (list $ "backup") }}, key: backup.url}
           {{- end }}
             - {name: RUSHKV_BACKUP_KEY_FILE, value: /secrets/backup/backup.key}
           {{- with .envSecret }}
@@ -53,7 +55,7 @@ spec:
       volumes:
         - name: key
           secret:
-            secretName: {{ $.Values.secrets.backupKey | default (printf "%s-backup-key" $.Release.Name) }}
+            secretName: {{ $.Values.secrets.backupKey | default (printf "%s-backup-key" $name) }}
             defaultMode: 0440
         {{- if .restore }}
         - name: cluster

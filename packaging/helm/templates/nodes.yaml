@@ -1,4 +1,4 @@
-{{- $name := .Release.Name }}
+{{- $name := include "rushkv.fullname" . }}
 {{- $service := printf "%s.%s" $name .Release.Namespace }}
 {{- $domain := include "rushkv.domain" . }}
 {{- $peers := list }}
@@ -6,24 +6,26 @@
   {{- $peers = append $peers (printf "%s-%d.%s" $name . $domain) }}
 {{- end }}
 {{- $env := mergeOverwrite (dict
-  "RUSHKV__ADDR" "0.0.0.0:8080"
+  "RUSHKV__ADDR" "[::]:8080"
   "RUSHKV__ADVERTISE_ADDR" (printf "$(POD_NAME).%s:8080" $domain)
   "RUSHKV__CLUSTER__NAME" $name
   "RUSHKV__CLUSTER__REPLACE_EMPTY_DISKS" "on"
   "RUSHKV__DATA_DIR" "/data"
   "RUSHKV__MEMORY" "50%"
-  "RUSHKV__METRICS__ADDR" "0.0.0.0:9180"
+  "RUSHKV__METRICS__ADDR" "[::]:9180"
   "RUSHKV__SECURITY__SECRET_FILE" "/secrets/cluster/cluster.secret"
+  "RUSHKV__ZONE" "$(POD_ZONE)"
 ) .Values.env }}
-{{- $names := list $name $service (printf "%s.svc" $service) (printf "%s.svc.cluster.local" $service) $domain }}
-{{- $names = append $names (printf "$(POD_NAME).%s.cluster.local" $domain) }}
+{{- $names := list $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) $domain }}
+{{- $names = append $names (printf "$(POD_NAME).%s.%s" $domain .Values.clusterDomain) }}
 {{- $_ := set $env "RUSHKV__TLS__NAMES" (append $names .Values.env.RUSHKV__TLS__NAMES | compact | join ",") }}
 # These settings matter only when a node starts. They are not in the pod template, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-peers
-  labels: {{- include "rushkv.selector" (list . "node") | nindent 4 }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "rushkv.labels" (list . "node" dict) }}
 data:
   # A cluster is created only if all of these pods run with an empty volume.
   RUSHKV__PEERS: {{ join "," $peers | quote }}
@@ -34,7 +36,8 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  labels: {{- include "rushkv.selector" (list . "node") | nindent 4 }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "rushkv.labels" (list . "node" dict) }}
 spec:
   # Before you lower this number, remove the last nodes with rushkvctl cluster leave.
   replicas: {{ .Values.replicas }}
@@ -46,20 +49,21 @@ spec:
     matchLabels: {{- include "rushkv.selector" (list . "node") | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "rushkv.selector" (list . "node") | nindent 8 }}
+      {{- include "rushkv.podMetadata" (list . "node") | nindent 6 }}
     spec:
       {{- include "rushkv.pod" . | nindent 6 }}
-      # The hook takes up to 110 s, and a clean stop up to 50 s.
-      terminationGracePeriodSeconds: 160
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      {{- with .Values.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       topologySpreadConstraints:
-        {{- range $key, $otherwise := dict "kubernetes.io/hostname" "DoNotSchedule" "topology.kubernetes.io/zone" "ScheduleAnyway" }}
-        - topologyKey: {{ $key }}
-          maxSkew: 1
-          whenUnsatisfiable: {{ $otherwise }}
-          nodeTaintsPolicy: Honor
-          labelSelector:
-            matchLabels: {{- include "rushkv.selector" (list $ "node") | nindent 14 }}
+        {{- $own := dict "labelSelector" (dict "matchLabels" (include "rushkv.selector" (list . "node") | fromYaml)) }}
+        {{- range .Values.topologySpreadConstraints }}
+        - {{ ternary . (merge (dict) . $own) (hasKey . "labelSelector") | toJson }}
         {{- end }}
+      {{- with .Values.initContainers }}
+      initContainers: {{ toJson . }}
+      {{- end }}
       containers:
         - name: rushkv
           {{- include "rushkv.container" . | nindent 10 }}
@@ -69,6 +73,9 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            # Kubernetes 1.35 and newer copy this label from the host. Without it, the zone is empty.
+            - name: POD_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             {{- range $variable, $value := $env }}
             - {name: {{ $variable }}, value: {{ $value | quote }}}
             {{- end }}
@@ -106,11 +113,22 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: cluster, mountPath: /secrets/cluster, readOnly: true}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+        {{- range .Values.extraContainers }}
+        - {{ toJson . }}
+        {{- end }}
       volumes:
         - name: cluster
           secret: {secretName: {{ include "rushkv.clusterSecret" . }}, defaultMode: 0440}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: {{ .Values.storage.size }}}}
@@ -122,7 +140,8 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
-  labels: {{- include "rushkv.selector" (list . "node") | nindent 4 }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "rushkv.labels" (list . "node" dict) }}
 spec:
   maxUnavailable: 1
   selector:

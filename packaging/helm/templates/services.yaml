@@ -1,9 +1,11 @@
+{{- $name := include "rushkv.fullname" . }}
 # Gives each pod a name. Nodes need each other to become ready, so it also lists those that are not. The client libraries skip these.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-nodes
-  labels: {{- include "rushkv.selector" (list . "node") | nindent 4 }}
+  name: {{ $name }}-nodes
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "rushkv.labels" (list . "node" dict) }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -16,9 +18,15 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "rushkv.selector" (list . "api") | nindent 4 }}
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "rushkv.labels" (list . "api" dict) }}
+  {{- with .Values.service.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 spec:
+  type: {{ .Values.service.type }}
+  ipFamilyPolicy: PreferDualStack
   selector: {{- include "rushkv.selector" (list . "node") | nindent 4 }}
   ports:
     - {name: api, port: 8080}
@@ -27,8 +35,9 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- merge (include "rushkv.selector" (list . "node") | fromYaml) .Values.serviceMonitor.labels | toYaml | nindent 4 }}
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "rushkv.labels" (list . "node" .Values.serviceMonitor.labels) }}
 spec:
   selector:
     matchLabels: {{- include "rushkv.selector" (list . "node") | nindent 6 }}
@@ -41,9 +50,9 @@ spec:
         ca:
           secret: {name: {{ include "rushkv.clientsSecret" . }}, key: ca.pem}
       authorization:
-        credentials: {name: {{ include "rushkv.clientsSecret" . }}, key: prometheus.token}
+        credentials: {name: {{ include "rushkv.userSecret" (list . "prometheus") }}, key: prometheus.token}
       relabelings:
         # The alert rules expect a job per cluster whose name starts with rushkv, and instances that outlast a restart.
-        - {targetLabel: job, replacement: rushkv-{{ .Release.Namespace }}-{{ .Release.Name }}}
+        - {targetLabel: job, replacement: rushkv-{{ .Release.Namespace }}-{{ $name }}}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
 {{- end }}

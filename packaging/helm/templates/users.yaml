@@ -1,3 +1,4 @@
+{{- $name := include "rushkv.fullname" . }}
 {{- $users := .Values.users | default list }}
 {{- $names := list }}
 {{- range $users }}
@@ -9,18 +10,24 @@
 {{- if and .Values.serviceMonitor.enabled (not (has "prometheus" $names)) }}
   {{- $users = append $users (dict "name" "prometheus" "allow" (list "monitor")) }}
 {{- end }}
+{{- $secrets := list }}
+{{- range $users }}
+  {{- $secrets = append $secrets (include "rushkv.userSecret" (list $ .name)) | uniq }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}-users
-  labels: {{- include "rushkv.selector" (list . "users") | nindent 4 }}
+  name: {{ $name }}-users
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "rushkv.labels" (list . "users" dict) }}
 data:
   users.toml: |
     [users]
     {{- range $users }}
     {{- $files := list }}
+    {{- $secret := include "rushkv.userSecret" (list $ .name) }}
     {{- range ternary .tokenKeys (list (printf "%s.token" .name)) (hasKey . "tokenKeys") }}
-      {{- $files = append $files (printf "/secrets/clients/%s" .) }}
+      {{- $files = append $files (printf "/secrets/tokens/%s/%s" $secret .) }}
     {{- end }}
     [users.{{ toJson .name }}]
     allow = {{ toJson .allow }}
@@ -30,19 +37,18 @@ data:
 {{- if and .Values.replicas (not .Values.backup.restore) }}
 ---
 # A job can't be changed, so each revision has its own. It is no hook, because with --wait, Helm would start it only after the
-# backups, which need their user.
+# backups, which need their user. It has no time to live, because a tool for GitOps would create it again, and so run it again.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ trunc 48 .Release.Name }}-users-{{ list .Release.Revision .Chart.Version .Values | toJson | sha256sum | trunc 8 }}
-  labels: {{- include "rushkv.selector" (list . "users") | nindent 4 }}
+  name: {{ trunc 48 $name }}-users-{{ list .Release.Revision .Chart.Version .Values | toJson | sha256sum | trunc 8 }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "rushkv.labels" (list . "users" dict) }}
 spec:
   backoffLimit: 2
-  # Helm does not delete the job of a failed revision.
-  ttlSecondsAfterFinished: 86400
   template:
     metadata:
-      labels: {{- include "rushkv.selector" (list . "users") | nindent 8 }}
+      {{- include "rushkv.podMetadata" (list . "users") | nindent 6 }}
     spec:
       {{- include "rushkv.pod" . | nindent 6 }}
       restartPolicy: Never
@@ -67,12 +73,16 @@ spec:
           volumeMounts:
             - {name: users, mountPath: /users, readOnly: true}
             - {name: cluster, mountPath: /secrets/cluster, readOnly: true}
-            - {name: clients, mountPath: /secrets/clients, readOnly: true}
+            {{- range $number, $secret := $secrets }}
+            - {name: tokens-{{ $number }}, mountPath: /secrets/tokens/{{ $secret }}, readOnly: true}
+            {{- end }}
       volumes:
         - name: users
-          configMap: {name: {{ .Release.Name }}-users}
+          configMap: {name: {{ $name }}-users}
         - name: cluster
           secret: {secretName: {{ include "rushkv.clusterSecret" . }}, defaultMode: 0440}
-        - name: clients
-          secret: {secretName: {{ include "rushkv.clientsSecret" . }}, defaultMode: 0440}
+        {{- range $number, $secret := $secrets }}
+        - name: tokens-{{ $number }}
+          secret: {secretName: {{ $secret | quote }}, defaultMode: 0440}
+        {{- end }}
 {{- end }}

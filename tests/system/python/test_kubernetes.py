@@ -5,6 +5,8 @@ import base64
 import contextlib
 import itertools
 import json
+import re
+import secrets
 import shutil
 import threading
 import time
@@ -371,3 +373,73 @@ def test_running_pods(api, scratch):
             for writer in release.writers:
                 writer.stopping.set()
                 writer.driver.process.kill()
+
+
+def test_a_subchart_with_the_settings_of_a_platform(subtests, api, scratch):
+    shutil.copytree(CHART, scratch / "app/charts/rushkv")
+    dependency = {"name": "rushkv", "version": "*", "condition": "rushkv.enabled"}
+    chart = {"apiVersion": "v2", "name": "app", "version": "1.0.0", "dependencies": [dependency]}
+    (scratch / "app/Chart.yaml").write_text(json.dumps(chart))
+    values = {
+        "enabled": True,
+        "image": {"repository": "rushkv"},
+        "backup": {"url": "s3://bucket"},
+        "commonLabels": {"team": "shop"},
+        "podLabels": {"tier": "data", "app.kubernetes.io/component": "ignored"},
+        "podAnnotations": {"note": "text"},
+        "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
+        "priorityClassName": "high",
+        "serviceAccount": {"create": True, "annotations": {"role": "backups"}},
+        "extraContainers": [{"name": "agent", "image": "agent"}],
+        "extraVolumes": [{"name": "extra", "emptyDir": {}}],
+        "extraVolumeMounts": [{"name": "extra", "mountPath": "/extra"}],
+        "networkPolicy": {"enabled": True, "clients": []},
+    }
+    (scratch / "values.json").write_text(json.dumps({"rushkv": values}))
+    arguments = ["shop", scratch / "app", "--namespace=default", f"--values={scratch / 'values.json'}"]
+
+    with subtests.test("rendering is repeatable, and the condition works"):
+        assert run(["helm", "template", *arguments]).stdout == run(["helm", "template", *arguments]).stdout
+        assert not run(["helm", "template", *arguments, "--set=rushkv.enabled=false"]).stdout.strip()
+
+    run(["helm", "install", *arguments])
+    kinds = "statefulsets,jobs,deployments,services,networkpolicies,serviceaccounts"
+    objects = json.loads(run(["kubectl", "get", kinds, "--selector=team=shop", "-o", "json"]).stdout)["items"]
+    assert len(objects) == 7 and all(each["metadata"]["name"].startswith("shop-rushkv") for each in objects)
+    with subtests.test("all pods get the settings"):
+        pods = [each["spec"]["template"] for each in objects if "template" in each.get("spec", {})]
+        assert len(pods) == 3
+        for pod in pods:
+            assert pod["metadata"]["labels"]["tier"] == "data" and pod["metadata"]["annotations"] == {"note": "text"}
+            assert (pod["spec"]["priorityClassName"], pod["spec"]["serviceAccountName"]) == ("high", "shop-rushkv")
+            assert not {"runAsUser", "runAsGroup", "fsGroup"} & set(pod["spec"]["securityContext"])
+    with subtests.test("an empty list of clients admits only the chart's own pods"):
+        [policy] = [each for each in objects if each["kind"] == "NetworkPolicy"]
+        [rule] = policy["spec"]["ingress"]
+        [peer] = rule["from"]
+        assert all(peer["podSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items() for pod in pods)
+
+
+def test_zones_an_assigned_user_and_a_secret_for_one_user(api, scratch):
+    release = Release(api, "zones")
+    token = f"rushkv-token-{secrets.token_hex(32)}"
+    release.kubectl("create", "secret", "generic", "own", f"--from-literal=web.token={token}")
+    # Zones can be numbers.
+    for zone in "012":
+        metadata = {"name": f"host-{zone}", "labels": {"topology.kubernetes.io/zone": zone}}
+        api.send("POST", "/api/v1/nodes", {"metadata": metadata})
+    values = {
+        "image": {"repository": "rushkv"},
+        "env": {"RUSHKV__MEMORY": "256MiB"},
+        "podSecurityContext": {"runAsUser": 1000680000, "runAsGroup": 0, "fsGroup": 1000680000},
+        "users": [{"name": "web", "allow": ["read,write *"], "secret": "own"}],
+    }
+    (scratch / "values.json").write_text(json.dumps(values))
+    with Kubelet(api, "zones", scratch) as release.kubelet, release.step("install"):
+        release.kubelet.placement = {f"kv-{number}": f"host-{number}" for number in range(3)}
+        release.helm("install", "kv", CHART, "--wait", "--wait-for-jobs", f"--values={scratch / 'values.json'}")
+        release.wait_for_members(3)
+        nodes = json.loads(release.ctl(0, "node", "list", "-o", "json").stdout)
+        assert sorted(node["zone"] for node in nodes) == ["0", "1", "2"], nodes
+        url = re.sub(r"rushkv-token-\w+", token, release.url)
+        run([binary("rushkv-cli"), "put", "key", "value"], env={"RUSHKV_URL": url})
