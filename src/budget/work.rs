@@ -105,6 +105,11 @@ impl WorkBudget {
         timeout_at(call.deadline, started).await.ok().and_then(Result::ok).ok_or_else(|| overloaded(kind))
     }
 
+    /// Returns the number of jobs that wait for their turn.
+    pub fn waiting(&self) -> usize {
+        self.state.lock().queues.values().map(|queue| queue.waiting.len()).sum()
+    }
+
     /// Changes the state, and starts the jobs that then have room.
     fn update(self: &Arc<Self>, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();

@@ -1,6 +1,7 @@
 //! Tests that calls are charged for what they make a node do. Instead of measuring time, a test takes the whole budget of a
 //! kind of work, and checks which calls wait for it.
 
+use std::fmt::Debug;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use rushkv::limits::VALUE_BYTES_MAX;
 use rushkv::node::Node;
 use rushkv::request::Consistency;
 use rushkv_protocol::txn::Op;
-use tokio::time::Instant;
+use tokio::time::timeout;
 
 use crate::node::{ENGINES, open, ready, soon};
 
@@ -22,14 +23,17 @@ async fn take_budget(node: &Node, kind: Kind) -> Permit {
     node.replicas.work.wait_for_turn(kind, usize::MAX, &Call::internal(soon())).await.unwrap()
 }
 
-fn shortly() -> Instant {
-    Instant::now() + Duration::from_millis(100)
-}
-
-#[track_caller]
-fn assert_waits<T: std::fmt::Debug>(result: Result<T>) {
-    let error = result.unwrap_err();
-    assert!(error.reason == Reason::Overloaded && error.message.contains("are waiting"), "{error}");
+/// Takes the budget, and checks that a call waits for it. Then returns the budget, and the result of the call.
+async fn after_waiting<T: Debug>(node: &Node, kind: Kind, call: impl Future<Output = T>) -> T {
+    let permit = take_budget(node, kind).await;
+    let mut call = Box::pin(call);
+    while node.replicas.work.waiting() == 0 {
+        if let Ok(result) = timeout(Duration::from_millis(5), &mut call).await {
+            panic!("the call has not waited for the budget: {result:?}");
+        }
+    }
+    drop(permit);
+    call.await
 }
 
 async fn fill(node: &Node) {
@@ -58,42 +62,27 @@ async fn only_writes_and_gets_of_large_values_wait_for_the_budget() {
                 Write::delete(key),
             ]
         };
+        let write = async |write| node.router.write(write, None, &Call::internal(soon())).await.result;
         let permit = take_budget(&node, Kind::Write).await;
-        for (large, small) in writes("{a}large").into_iter().zip(writes("{a}small")) {
-            assert_waits(node.router.write(large, None, &Call::internal(shortly())).await.result);
-            let result = node.router.write(small, None, &Call::internal(soon())).await.result;
+        for small in writes("{a}small") {
+            let result = write(small).await;
             assert!(
                 result.as_ref().err().is_none_or(|error| error.reason == Reason::PreconditionFailed),
                 "{result:?}"
             );
         }
         // This request is as large as its effect.
-        node.router
-            .write(Write::put("{a}large", vec![8; VALUE_BYTES_MAX]), None, &Call::internal(soon()))
-            .await
-            .result
-            .unwrap();
+        write(Write::put("{a}other", vec![8; VALUE_BYTES_MAX])).await.unwrap();
         drop(permit);
-        node.router
-            .write(Write::touch("{a}large", HOUR), None, &Call::internal(soon()))
-            .await
-            .result
-            .unwrap();
+        let mut are_done = Vec::new();
+        for large in writes("{a}large") {
+            are_done.push(after_waiting(&node, Kind::Write, write(large)).await.is_ok());
+        }
+        assert_eq!(are_done, [true, true, false, false, true]);
 
-        let permit = take_budget(&node, Kind::Get).await;
-        assert_waits(
-            node.router
-                .get("{a}large".into(), Consistency::Linearizable, &Call::internal(shortly()))
-                .await
-                .result,
-        );
-        drop(permit);
-        let record = node
-            .router
-            .get("{a}large".into(), Consistency::Linearizable, &Call::internal(soon()))
-            .await
-            .result
-            .unwrap();
+        let call = Call::internal(soon());
+        let get = node.router.get("{a}other".into(), Consistency::Linearizable, &call);
+        let record = after_waiting(&node, Kind::Get, get).await.result.unwrap();
         assert_eq!(record.unwrap().value[0], 8);
 
         // The value that makes these additions expensive is in the same batch.
@@ -137,16 +126,10 @@ async fn a_transaction_that_reads_much_runs_again_where_it_holds_up_no_write() {
         let queue = Txn::default().then(head).then(count());
         let large =
             Txn::default().then(Op::Get("{a}large".into())).then(Op::Get("{a}other".into())).then(count());
-        let run = async |txn: &Txn, deadline| {
-            node.router.transactions.txn(txn.clone(), None, &Call::internal(deadline)).await
-        };
-        let permit = take_budget(&node, Kind::Scan).await;
-        for txn in [&queue, &large] {
-            assert_waits(run(txn, Instant::now() + Duration::from_secs(1)).await.result);
-        }
-        drop(permit);
-        for txn in [&queue, &large] {
-            assert!(run(txn, soon()).await.result.unwrap().succeeded);
+        for txn in [queue, large] {
+            let call = Call::internal(soon());
+            let run = node.router.transactions.txn(txn, None, &call);
+            assert!(after_waiting(&node, Kind::Scan, run).await.result.unwrap().succeeded);
         }
         let counter = node
             .router
