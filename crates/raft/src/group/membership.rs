@@ -22,7 +22,7 @@ use crate::types::{TypeConfig, log_id, raft_log_id};
 /// A follower counts as reachable if its last response is not older than this. The value covers several heartbeats.
 const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum number of entries by which the target of a leadership transfer may lag behind. The group has no leader until
+/// Maximum number of committed entries that the target of a leadership transfer may lack. The group has no leader until
 /// the target has caught up, so a voter that lags further behind can't take over in time.
 const TRANSFER_LAG_MAX: u64 = 4096;
 
@@ -161,8 +161,8 @@ impl Group {
     }
 
     /// Transfers leadership to `to`, which must be a reachable voter that has caught up. Returns whether `to` became
-    /// the leader in time. If it has not taken over after an election timeout, there is an election, which
-    /// any voter may win (invariant 12).
+    /// the leader in time. If it does not take over, the other voters get until [`TRANSFER_TIMEOUT`] to elect one of
+    /// them. After that, this replica is a candidate again (invariant 12).
     pub async fn transfer_leader(&self, to: ReplicaId, deadline: Instant) -> Result<bool, MembershipError> {
         let status = self.status();
         if status.role != Role::Leader {
@@ -182,6 +182,7 @@ impl Group {
         }
         let mut changes = self.changes();
         let deadline = deadline.min(Instant::now() + TRANSFER_TIMEOUT);
+        let _abstention = Abstention::begin(self);
         let started = self.raft.trigger().transfer_leader(to.0).await;
         started.map_err(|error| MembershipError::Unknown(error.to_string()))?;
         let next_leader = async {
@@ -218,6 +219,23 @@ impl Group {
     }
 }
 
+/// Keeps a replica from starting elections until it is dropped. A leader that can't deliver its last entries has the
+/// longest log. It would win the election after each transfer, and still commit nothing.
+struct Abstention<'a>(&'a Group);
+
+impl Abstention<'_> {
+    fn begin(group: &Group) -> Abstention<'_> {
+        group.raft.runtime_config().elect(false);
+        Abstention(group)
+    }
+}
+
+impl Drop for Abstention<'_> {
+    fn drop(&mut self) {
+        self.0.raft.runtime_config().elect(self.0.may_lead());
+    }
+}
+
 fn has_voters(status: &Status, wanted: &BTreeSet<u64>) -> bool {
     status.voters.iter().map(|voter| voter.0).eq(wanted.iter().copied())
 }
@@ -231,7 +249,7 @@ fn check_target(status: &Status, to: ReplicaId) -> Result<(), String> {
     if answered.is_none_or(|(_, ago)| *ago > RESPONSE_AGE_MAX) {
         return Err(format!("{to} is unreachable"));
     }
-    let lag = status.last_index.saturating_sub(status.matched(to));
+    let lag = status.committed.map_or(0, |id| id.index).saturating_sub(status.matched(to));
     if lag > TRANSFER_LAG_MAX {
         return Err(format!("{to} lags behind by {lag} entries"));
     }

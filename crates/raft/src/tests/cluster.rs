@@ -38,6 +38,8 @@ pub(crate) struct Net {
     /// Number of snapshot messages that have failed because of this limit.
     pub lost_snapshot_parts: AtomicUsize,
     delay: Mutex<Duration>,
+    /// The replica whose appends fail, although its heartbeats arrive.
+    pub loses_appends: Mutex<Option<u64>>,
     /// Number of appends in flight. `appends_max` is its highest value so far.
     appends: AtomicUsize,
     pub appends_max: AtomicUsize,
@@ -51,6 +53,7 @@ impl Net {
             snapshot_parts: Mutex::new(None),
             lost_snapshot_parts: AtomicUsize::new(0),
             delay: Mutex::default(),
+            loses_appends: Mutex::default(),
             appends: AtomicUsize::new(0),
             appends_max: AtomicUsize::new(0),
         })
@@ -115,6 +118,9 @@ impl Carrier for Links {
         }
         if net.is_cut(from, to) {
             return async move { net.lost(from, to).await }.boxed();
+        }
+        if class == Class::Append && *net.loses_appends.lock() == Some(from.0) {
+            return async { Err(CarrierError::Broken("the append was lost".into())) }.boxed();
         }
         let Some((group, links)) = net.groups.lock().get(&to).cloned() else {
             return async { Err(CarrierError::Unreachable("no such replica".into())) }.boxed();

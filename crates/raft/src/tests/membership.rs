@@ -146,6 +146,21 @@ async fn a_group_accepts_writes_after_a_failed_transfer() {
     cluster.converge("before after ").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_can_deliver_no_entries_is_replaced_by_a_transfer() {
+    let cluster = Cluster::new(Kind::Memory, 3).await;
+    cluster.write("before ").await;
+    cluster.converge("before ").await;
+    let old = cluster.leader().await;
+    *cluster.net.loses_appends.lock() = Some(old);
+    let stuck = cluster.group(old).propose("lost ".into(), Instant::now() + Duration::from_secs(1)).await;
+    assert!(stuck.is_err());
+    cluster.group(old).step_down(soon()).await.unwrap();
+    assert!(!cluster.group(old).leads());
+    cluster.write_except(old, "after ").await;
+    cluster.converge("before after ").await;
+}
+
 /// Retention settings that keep no log entries for other replicas.
 const NONE: Retention = Retention { tail_bytes: 0, lag_bytes: 0, snapshot_bytes: 0 };
 
