@@ -187,10 +187,14 @@ impl Caller<'_> {
                 }
                 Err(failed) => failed,
             };
-            if !may_retry(kind, &failed.error) {
+            let is_retried = may_retry(kind, &failed.error);
+            // A node that can't reach the leader still responds, so the repetition of a write has to avoid it, too.
+            if is_retried || may_succeed_elsewhere(&failed.error) {
+                pool.switch_from(&endpoint);
+            }
+            if !is_retried {
                 return Err(rounds.most_informative(failed));
             }
-            pool.switch_from(&endpoint);
             rounds.record_failure(endpoint, failed);
         }
     }

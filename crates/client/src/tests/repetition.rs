@@ -27,6 +27,15 @@ async fn a_write_takes_effect_once_although_responses_are_lost() {
 }
 
 #[tokio::test]
+async fn a_write_with_an_unknown_outcome_is_repeated_at_another_node() {
+    let limping = Fake::with(Box::new(|_, _| Act::Fail(status(Reason::OutcomeUnknown)))).await;
+    let sound = losing_responses(&[]).await;
+    let client = client(&format!("{},{}", limping.address, sound.address));
+    assert_eq!(client.add("n", 1).await.unwrap().value, 1);
+    assert_eq!(limping.calls(), ["add"]);
+}
+
+#[tokio::test]
 async fn the_first_write_of_a_client_is_repeated_too() {
     for is_batch in [false, true] {
         let plan =
