@@ -25,11 +25,11 @@ use crate::cluster::membership::{Membership, addresses, outdated, random_id, sta
 use crate::cluster::moves::throttle::Throttle;
 use crate::cluster::moves::{Hooks, Reconciler, open};
 use crate::cluster::options::Options;
-use crate::cluster::recovery;
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::status::ClusterStatus;
 use crate::cluster::users::lag::Lag;
 use crate::cluster::users::{self, UserDirectory};
+use crate::cluster::{impairment, recovery};
 use crate::compaction::{self, Compaction};
 use crate::error::{Error, Reason, Result};
 use crate::hint::START_OVER;
@@ -234,6 +234,8 @@ impl Node {
         tasks.spawn(outdated::run(Arc::downgrade(&node.membership)));
         tasks.spawn(witness::run(Arc::downgrade(&node.replicas)));
         tasks.spawn(reconnection::run(Arc::downgrade(&node.replicas), node.transport.reached()));
+        let (replicas, engine_dir) = (Arc::downgrade(&node.replicas), node.data_dir.engine_dir());
+        tasks.spawn(impairment::run(node.view.clone(), replicas, node.transport.clone(), engine_dir));
         tasks.spawn(consistency_check::run(Arc::downgrade(&node.integrity)));
         tasks.spawn(scrub::run(Arc::downgrade(&node.integrity), scrub_metrics));
         tasks.spawn(replace_replica::run(Arc::downgrade(&node.integrity)));
@@ -379,7 +381,6 @@ async fn run_checks(node: Weak<Node>, mut gauges: Gauges) {
 fn check(node: &Node, engine: Option<crate::storage::Sizes>, gauges: &mut Gauges) {
     node.replicas.disk.refresh();
     node.replicas.all().iter().for_each(|(_, replica)| replica.calls.fade());
-    node.membership.impairment.update(&node.replicas);
     node.throttle.update_copy_rate();
     node.status.update_problems();
     let Node { view, replicas, status, changes, throttle, .. } = node;

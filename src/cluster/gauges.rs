@@ -42,6 +42,7 @@ pub(crate) struct Gauges {
     degraded: IntGauge,
     disk_reserve: IntGauge,
     disk_low: IntGauge,
+    impaired: IntGauge,
     damaged: IntGauge,
     halted: IntGauge,
     intents: IntGauge,
@@ -88,6 +89,10 @@ impl Gauges {
         )?,
             disk_free: gauge("rushkv_node_disk_free_bytes", "Free space on the data directory's disk.")?,
             disk_total: gauge("rushkv_node_disk_total_bytes", "Size of the data directory's disk.")?,
+            impaired: gauge(
+                "rushkv_node_impaired",
+                "1 while the disk or the links of this node are much worse than those of another node, else 0.",
+            )?,
             engine_disk: gauge("rushkv_engine_disk_bytes", "Size of the storage engine's files.")?,
             engine_memory: gauge(
                 "rushkv_engine_memory_bytes",
@@ -223,6 +228,7 @@ impl Gauges {
         set(&self.degraded, node.status.degraded_partitions().len() as u64);
         set(&self.disk_reserve, node.replicas.disk.reserve_bytes);
         set(&self.disk_low, u64::from(node.replicas.disk.is_low()));
+        set(&self.impaired, u64::from(node.status.is_impaired()));
         let is_damaged = |replica: &crate::replicas::Replica| {
             replica.group.damage().is_some() || replica.group.is_suspect()
         };
@@ -387,7 +393,6 @@ mod tests {
             update_number: 0,
             zone: String::new(),
             weight: 1,
-            impairment: 0,
             disk_id: "d3".into(),
             state: meta::MemberState::Active,
         };

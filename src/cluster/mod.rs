@@ -9,6 +9,7 @@ pub mod backup;
 pub mod changes;
 pub mod gauges;
 pub mod healing;
+pub mod impairment;
 pub mod membership;
 pub mod moves;
 pub mod options;

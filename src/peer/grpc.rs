@@ -18,7 +18,7 @@ use crate::limits::{DECODE_BYTES_MAX, FEED_RESPONSE_BYTES_MAX, FORWARDED_STREAMS
 use crate::proto::v1::peer_client::PeerClient;
 use crate::proto::v1::{PeerCall, PeerReply};
 use crate::replicas::{ClusterView, Local, refused};
-use crate::transport::{self, GatedChannel, Kind, Limit, Traffic, Transport, UsersRevision};
+use crate::transport::{self, GatedChannel, Impairments, Kind, Limit, Traffic, Transport, UsersRevision};
 use crate::types::NodeId;
 
 /// Timeout for sending a request. If it expires, the request is withdrawn, because there is probably no connection.
@@ -42,6 +42,10 @@ impl Network for GrpcNetwork {
 
     fn address(&self, node: NodeId) -> Option<String> {
         self.transport.address(node)
+    }
+
+    fn impairments(&self) -> &Impairments {
+        self.transport.impairments()
     }
 
     fn users_revision(&self) -> &UsersRevision {

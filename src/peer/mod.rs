@@ -29,7 +29,7 @@ use crate::meta::TokenIndex;
 use crate::proto::v1;
 use crate::replicas::{ClusterView, Local};
 use crate::request::Deadline;
-use crate::transport::UsersRevision;
+use crate::transport::{Impairments, UsersRevision};
 use crate::types::NodeId;
 use reply::{Response, from_reply};
 pub use request::{Header, NodeRequest, PeerRequest, Properties, Records, Shutdown};
@@ -42,6 +42,8 @@ pub trait Network: std::fmt::Debug + Send + Sync {
     fn address(&self, node: NodeId) -> Option<String>;
 
     fn users_revision(&self) -> &UsersRevision;
+
+    fn impairments(&self) -> &Impairments;
 
     /// # Errors
     /// The error of a write must tell whether it can have taken effect. It is [`Reason::Unavailable`] only if the call was
@@ -92,6 +94,10 @@ impl Peers {
     /// Returns the `host:port` of a node, for clients.
     pub fn address(&self, node: NodeId) -> Option<String> {
         self.network.address(node)
+    }
+
+    pub fn impairments(&self) -> &Impairments {
+        self.network.impairments()
     }
 
     /// Sends a request within the rights and the limits of `call`. `T` is the type that the request's variant names.

@@ -65,7 +65,7 @@ const LARGE: usize = 3 << 20;
 
 /// A node whose responses are too large for each allowance.
 #[derive(Debug, Default)]
-struct NeedsRoom(UsersRevision);
+struct NeedsRoom(UsersRevision, Impairments);
 
 impl Network for NeedsRoom {
     fn is_connected(&self, _: NodeId) -> bool {
@@ -74,6 +74,10 @@ impl Network for NeedsRoom {
 
     fn address(&self, _: NodeId) -> Option<String> {
         None
+    }
+
+    fn impairments(&self) -> &Impairments {
+        &self.1
     }
 
     fn users_revision(&self) -> &UsersRevision {

@@ -12,7 +12,6 @@ mod cut;
 pub mod disk_space;
 pub mod feed;
 pub mod identity;
-pub mod impairment;
 mod import;
 pub mod local_member;
 pub mod memory;
@@ -345,6 +344,9 @@ impl Inbox for Replicas {
         class: Class,
         message: Bytes,
     ) -> BoxFuture<'static, std::result::Result<Bytes, String>> {
+        if class == Class::Probe {
+            return Box::pin(std::future::ready(Ok(Bytes::new())));
+        }
         let GroupId(number) = route.group;
         if route.group == GroupId::META
             && let Some(local_member) = self.view.local_member()

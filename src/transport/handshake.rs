@@ -129,7 +129,7 @@ pub(super) fn check_answer(
 }
 
 /// All message classes, in the order of [`index`].
-pub(super) const CLASSES: [Class; 3] = [Class::Control, Class::Append, Class::Snapshot];
+pub(super) const CLASSES: [Class; 4] = [Class::Control, Class::Append, Class::Snapshot, Class::Probe];
 
 /// Returns the position of a class in [`CLASSES`].
 pub(super) fn index(class: Class) -> usize {
@@ -137,12 +137,13 @@ pub(super) fn index(class: Class) -> usize {
         Class::Control => 0,
         Class::Append => 1,
         Class::Snapshot => 2,
+        Class::Probe => 3,
     }
 }
 
 /// Returns the name of a class in metrics and log messages.
 pub(super) fn name(class: Class) -> &'static str {
-    ["control", "append", "snapshot"][index(class)]
+    ["control", "append", "snapshot", "probe"][index(class)]
 }
 
 fn class_to_wire(class: Class) -> MessageClass {
@@ -150,6 +151,7 @@ fn class_to_wire(class: Class) -> MessageClass {
         Class::Control => MessageClass::Control,
         Class::Append => MessageClass::Append,
         Class::Snapshot => MessageClass::Snapshot,
+        Class::Probe => MessageClass::Probe,
     }
 }
 
@@ -159,6 +161,7 @@ fn class_from_wire(class: i32) -> Option<Class> {
         MessageClass::Control => Some(Class::Control),
         MessageClass::Append => Some(Class::Append),
         MessageClass::Snapshot => Some(Class::Snapshot),
+        MessageClass::Probe => Some(Class::Probe),
     }
 }
 

@@ -26,12 +26,14 @@
 //! | `resolver` | lookups of names, and their last known addresses |
 //! | `rate_limit` | limits how fast snapshots are sent and received |
 //! | `users_revision` | the revision of the users, which every frame carries |
+//! | `impairments` | what the nodes report about their disks and links |
 
 mod calls;
 mod dial;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod handshake;
+mod impairments;
 mod link;
 mod metrics;
 mod options;
@@ -73,6 +75,7 @@ use session::{LastRefusal, Target};
 
 pub use dial::{Dialer, check_address};
 pub use handshake::{PROTOCOL_MAX, PROTOCOL_MIN};
+pub use impairments::Impairments;
 pub use metrics::Metrics;
 pub use options::Options;
 pub use rushkv_protocol::rpc::{
@@ -100,6 +103,7 @@ pub struct Transport {
     outgoing_rate: RateLimit,
     incoming_rate: Arc<RateLimit>,
     users_revision: Arc<UsersRevision>,
+    impairments: Arc<Impairments>,
     lineage: Arc<Lineage>,
 }
 
@@ -110,8 +114,8 @@ pub type ConnectionCounts = BTreeMap<NodeId, u64>;
 #[derive(Debug)]
 struct Peer {
     address: Arc<str>,
-    links: [Arc<Link>; 3],
-    tasks: [JoinHandle<()>; 3],
+    links: [Arc<Link>; 4],
+    tasks: [JoinHandle<()>; 4],
     dialer: Arc<Dialer>,
     /// For calls that don't carry Raft messages, by their [`Traffic`]. Created on first use; `None` if the address is invalid.
     channels: [OnceLock<Option<Channel>>; 3],
@@ -140,12 +144,22 @@ impl Transport {
             outgoing_rate: RateLimit::default(),
             incoming_rate: Arc::default(),
             users_revision: Arc::default(),
+            impairments: Arc::default(),
             lineage,
         })
     }
 
     pub fn users_revision(&self) -> &UsersRevision {
         &self.users_revision
+    }
+
+    pub fn impairments(&self) -> &Impairments {
+        &self.impairments
+    }
+
+    /// Returns the numbers of all peers.
+    pub fn peer_numbers(&self) -> Vec<NodeId> {
+        self.peers().keys().copied().collect()
     }
 
     /// Limits how fast this node sends and receives snapshots, in bytes per second. 0 means that there is no limit.
@@ -228,8 +242,7 @@ impl Transport {
     /// messages in flight fail, and Raft sends them again. Returns when the sender of `removals` is dropped.
     pub async fn replace_connections_after(self: Arc<Transport>, mut removals: watch::Receiver<u64>) {
         while removals.changed().await.is_ok() {
-            let numbers: Vec<NodeId> = self.peers().keys().copied().collect();
-            for number in numbers {
+            for number in self.peer_numbers() {
                 self.replace_connections(number);
                 tokio::time::sleep(REPLACE_PAUSE).await;
             }
@@ -256,6 +269,7 @@ impl Transport {
             refusal: LastRefusal::default(),
             reached: self.reached.clone(),
             users_revision: self.users_revision.clone(),
+            impairments: self.impairments.clone(),
             lineage: self.lineage.clone(),
         });
         let links =
@@ -266,7 +280,7 @@ impl Transport {
                 link.begin(true);
             }
         }
-        let tasks = [0, 1, 2].map(|class| tokio::spawn(session::run(links[class].clone(), target.clone())));
+        let tasks = links.clone().map(|link| tokio::spawn(session::run(link, target.clone())));
         Peer {
             address,
             links,

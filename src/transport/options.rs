@@ -6,8 +6,8 @@ use super::handshake::index;
 use crate::limits::PARTITIONS_MAX;
 use crate::raft::Class;
 
-/// Limits and timeouts for all connections. Arrays contain one value for each message class: control, append and
-/// snapshot.
+/// Limits and timeouts for all connections. Arrays contain one value for each message class: control, append,
+/// snapshot and probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
     /// Timeout for opening a TCP connection. A reachable host responds within milliseconds, and a lost packet is
@@ -32,12 +32,12 @@ pub struct Options {
     /// The limit for control messages must be longer than two election timeouts. The limit for append messages gives a
     /// stalled disk time to recover. The limit for snapshots is the longest, because the peer responds only after it
     /// has installed the snapshot.
-    pub stall: [Duration; 3],
+    pub stall: [Duration; 4],
     /// Maximum number of queued messages. The queue has room for two messages of each Raft group: one in flight, and
     /// one whose caller no longer waits.
     pub queue_messages_max: usize,
     /// Maximum total size of the queued messages in bytes. An empty queue accepts any message.
-    pub queue_bytes_max: [usize; 3],
+    pub queue_bytes_max: [usize; 4],
     /// Maximum number of callers that wait for a response.
     pub callers_max: usize,
     /// Maximum number of messages that wait while the first connection to a peer is being established.
@@ -46,7 +46,7 @@ pub struct Options {
     /// are read, but the current frame is still processed completely.
     pub in_flight_messages_max: usize,
     /// Maximum total size of the unanswered messages on one incoming connection, in bytes.
-    pub in_flight_bytes_max: [usize; 3],
+    pub in_flight_bytes_max: [usize; 4],
 }
 
 const MIB: usize = 1024 * 1024;
@@ -61,13 +61,13 @@ impl Default for Options {
             backoff_min: Duration::from_millis(50),
             backoff_max: Duration::from_secs(1),
             retry_interval_min: Duration::from_millis(100),
-            stall: [Duration::from_secs(4), Duration::from_secs(30), Duration::from_secs(3600)],
+            stall: [4, 30, 3600, 4].map(Duration::from_secs),
             queue_messages_max: 2 * PARTITIONS_MAX as usize,
-            queue_bytes_max: [4 * MIB, 32 * MIB, 16 * MIB],
+            queue_bytes_max: [4 * MIB, 32 * MIB, 16 * MIB, MIB],
             callers_max: 4 * PARTITIONS_MAX as usize,
             first_messages_max: 256,
             in_flight_messages_max: 2 * PARTITIONS_MAX as usize,
-            in_flight_bytes_max: [4 * MIB, 32 * MIB, 16 * MIB],
+            in_flight_bytes_max: [4 * MIB, 32 * MIB, 16 * MIB, MIB],
         }
     }
 }

@@ -23,7 +23,7 @@ use super::link::to_wire;
 use super::metrics::Incoming;
 use super::options::Options;
 use super::rate_limit::RateLimit;
-use super::{Transport, UsersRevision};
+use super::{Impairments, Transport, UsersRevision};
 use crate::error::excerpt;
 use crate::limits::{PEER_FRAME_BYTES, PEER_FRAME_MESSAGES_MAX, PEER_MESSAGE_BYTES_MAX};
 use crate::lineage::{Lineage, PeerRun};
@@ -92,6 +92,7 @@ impl v1::transport_server::Transport for Server {
             metrics: transport.metrics.incoming(from, class),
             snapshot_rate: transport.incoming_rate.clone(),
             users_revision: transport.users_revision.clone(),
+            impairments: transport.impairments.clone(),
             lineage: transport.lineage.clone(),
             peer,
             state: Mutex::new(State::Open(Box::new(Open {
@@ -187,6 +188,7 @@ pub(super) struct IncomingStream {
     metrics: Incoming,
     snapshot_rate: Arc<RateLimit>,
     users_revision: Arc<UsersRevision>,
+    impairments: Arc<Impairments>,
     lineage: Arc<Lineage>,
     /// `None` if the peer was refused.
     peer: Option<PeerRun>,
@@ -262,6 +264,7 @@ impl IncomingStream {
             messages,
             users_revision: self.users_revision.own(),
             last_batch: self.lineage.last_batch(),
+            impairment: self.impairments.to_send(self.class),
         }
     }
 
@@ -339,6 +342,7 @@ impl IncomingStream {
             }
         }
         self.users_revision.report(frame.users_revision);
+        self.impairments.receive(self.from, frame.impairment);
         if let Some(peer) = self.peer {
             self.lineage.witness(peer, frame.last_batch);
         }

@@ -60,7 +60,7 @@ const LAYERS: &[&[&str]] = &[
 /// The layers within `src/cluster/`, with the same rule.
 const CLUSTER_LAYERS: &[&[&str]] = &[
     &["options"],
-    &["audit", "backup", "membership", "settings", "users"],
+    &["audit", "backup", "impairment", "membership", "settings", "users"],
     &["moves", "recovery", "status"],
     &["healing"],
     &["changes"],
@@ -246,6 +246,7 @@ const SIMULATED: &[(&str, &[(&str, &str)])] = &[
             ("src/cluster/membership/", "uses files and sockets; simulated nodes start as members"),
             ("src/cluster/recovery/", "runs while the node is stopped"),
             ("src/cluster/changes/", "connects to joining nodes; the simulation proposes the commands"),
+            ("src/cluster/impairment/sensors.rs", "measures real disks and links"),
             ("src/cluster/users/", "needs the transport; simulated clients have no tokens"),
         ],
     ),

@@ -1,9 +1,9 @@
-//! Functions that make a whole engine directory durable and measure its size.
+//! Functions that make a whole engine directory durable, list its files and measure its size.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Fsyncs every file below `dir`, then the directories that contain them, innermost first. Files for which `skip`
 /// returns true are not fsynced.
@@ -37,6 +37,22 @@ pub(super) fn disk_bytes(dir: &Path) -> io::Result<u64> {
         }
     }
     Ok(bytes)
+}
+
+/// Returns the paths of all files below `dir`.
+pub(super) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        match ignore_missing(entry.file_type())? {
+            Some(kind) if kind.is_dir() => {
+                paths.extend(ignore_missing(files(&entry.path()))?.unwrap_or_default())
+            }
+            Some(kind) if kind.is_file() => paths.push(entry.path()),
+            _ => {}
+        }
+    }
+    Ok(paths)
 }
 
 /// Turns a "not found" error into `None`.

@@ -12,7 +12,7 @@ mod linux {
     use std::path::Path;
 
     use nix::sys::resource::{UsageWho, getrusage};
-    use rustix::fs::{Advice, IFlags, fadvise, ioctl_getflags, ioctl_setflags, statfs};
+    use rustix::fs::{Advice, IFlags, OFlags, fadvise, fcntl_setfl, ioctl_getflags, ioctl_setflags, statfs};
 
     /// The `statfs` types of tmpfs and ramfs.
     const VOLATILE_FILE_SYSTEMS: [rustix::fs::FsWord; 2] = [0x0102_1994, 0x8584_58f6];
@@ -26,6 +26,11 @@ mod linux {
     /// Starts to write the dirty pages of a file, without waiting for them.
     pub fn start_write_back(file: &File) -> io::Result<()> {
         Ok(fadvise(file, 0, None, Advice::DontNeed)?)
+    }
+
+    /// Makes the reads of this handle go to the disk. Their buffers, offsets and lengths must then be aligned to its blocks.
+    pub fn bypass_cache(file: &File) -> io::Result<()> {
+        Ok(fcntl_setfl(file, OFlags::DIRECT)?)
     }
 
     /// Makes all writes to a file synchronous, or those to the new files of a directory.
@@ -56,6 +61,10 @@ mod portable {
         Ok(())
     }
 
+    pub fn bypass_cache(_: &File) -> io::Result<()> {
+        Ok(())
+    }
+
     pub fn set_synchronous(_: &File) -> io::Result<()> {
         Err(io::Error::new(io::ErrorKind::Unsupported, "only Linux has this flag"))
     }
@@ -80,6 +89,7 @@ mod tests {
         assert!(set_synchronous(file.as_file()).unwrap_err().to_string().contains("only Linux"));
         assert!(!is_synchronous(file.as_file()).unwrap() && !is_in_memory(file.path()).unwrap());
         start_write_back(file.as_file()).unwrap();
+        bypass_cache(file.as_file()).unwrap();
         assert_eq!(sleeps(), None);
     }
 }

@@ -170,7 +170,6 @@ mod tests {
             update_number: 0,
             zone: String::new(),
             weight: 1,
-            impairment: 0,
             disk_id: name.into(),
             state: MemberState::Active,
         }

@@ -213,7 +213,7 @@ fn is_newer_stranger(state: &meta::State, announcements: &BTreeMap<NodeId, Membe
 /// Returns the number for this node's announcement. It is higher than the numbers of all known announcements with
 /// different contents.
 fn next_update_number<'a>(own: &Member, known: impl Iterator<Item = &'a Member>) -> u64 {
-    let place = |one: &Member| (one.address.clone(), one.zone.clone(), one.weight, one.impairment);
+    let place = |one: &Member| (one.address.clone(), one.zone.clone(), one.weight);
     let least = known.map(|known| match place(known) == place(own) {
         true => known.update_number,
         false => known.update_number + 1,
@@ -229,7 +229,6 @@ fn recorded_announcement(number: NodeId, member: &meta::Member) -> Member {
         update_number: member.update_number,
         zone: member.zone.clone(),
         weight: member.weight,
-        impairment: member.impairment,
         disk_id: member.disk_id.clone(),
         cluster_version_max: 0,
     }

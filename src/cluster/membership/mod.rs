@@ -20,7 +20,6 @@ use crate::cluster::options::Options;
 use crate::error::{Error, Reason, Result};
 use crate::meta::JoinTarget;
 use crate::proto::v1::{Fence, JoinIntent, SeenPeer};
-use crate::replicas::impairment::Impairment;
 use crate::replicas::{ClusterView, Local, Replicas};
 use crate::router::Router;
 use crate::storage::DataDir;
@@ -48,8 +47,6 @@ pub struct Membership {
     /// The contents of the file `FENCE`. Locked while the file is written.
     fence: tokio::sync::Mutex<Fence>,
     announcements: Announcements,
-    /// How badly this node handles writes. It is part of its announcements.
-    pub(crate) impairment: Impairment,
     /// Where the peers have led in the last round of `Hello` requests before this node became a member.
     seen: watch::Sender<Vec<SeenPeer>>,
     /// Progress of dissolving this node's own cluster.
@@ -83,7 +80,6 @@ impl Membership {
             removed_from: OnceLock::new(),
             fence,
             announcements: Default::default(),
-            impairment: Default::default(),
             seen: Default::default(),
             dissolution: watch::Sender::new(Dissolution::Undecided),
             bootstrap_lock: Default::default(),

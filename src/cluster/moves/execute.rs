@@ -63,14 +63,17 @@ pub(crate) async fn run(reconciler: Weak<Reconciler>) {
         let state = &cluster.state;
         let replicas = reconciler.replicas.all();
 
+        let impairments = reconciler.router.peers.impairments().all(local_member.number());
+        let levels = impairments.into_iter().map(|(node, report)| (node, report.level)).collect();
+
         let mut steps = Vec::new();
-        if let Some(step) = memory.next_step(&local_member.meta, state, false) {
+        if let Some(step) = memory.next_step(&local_member.meta, state, &levels, false) {
             steps.push(step);
         }
         let groups: BTreeMap<GroupId, Replica> =
             replicas.iter().map(|(id, replica)| (id.group(), replica.clone())).collect();
         for replica in groups.values() {
-            if let Some(step) = memory.next_step(&replica.group, state, replica.totals.is_halted()) {
+            if let Some(step) = memory.next_step(&replica.group, state, &levels, replica.totals.is_halted()) {
                 steps.push(step);
             }
         }
@@ -106,6 +109,7 @@ impl ReconcileState {
         &mut self,
         group: &Group,
         state: &meta::State,
+        impairments: &BTreeMap<NodeId, u32>,
         is_halted: bool,
     ) -> Option<(GroupId, MoveStep, crate::types::LogId)> {
         let id = group.key().group;
@@ -126,7 +130,7 @@ impl ReconcileState {
         }
         // At the start of a term, the leader does not know yet which entries the other replicas have.
         let (_, commit_index) = before.filter(|(term, _)| *term == status.term)?;
-        let observed = observed(group.key().replica, &status, commit_index, state.holders(id)?);
+        let observed = observed(group.key().replica, &status, commit_index, state.holders(id)?, impairments);
         let leaves =
             |node| state.members.get(&node).is_none_or(|member| member.state == MemberState::Leaving);
         let desired = match is_halted {
@@ -173,7 +177,13 @@ impl ReconcileState {
     }
 }
 
-fn observed(here: ReplicaId, status: &Status, commit_index: u64, holders: &meta::Holders) -> Observed {
+fn observed(
+    here: ReplicaId,
+    status: &Status,
+    commit_index: u64,
+    holders: &meta::Holders,
+    impairments: &BTreeMap<NodeId, u32>,
+) -> Observed {
     let responsive: BTreeSet<ReplicaId> = status
         .answered
         .iter()
@@ -191,6 +201,7 @@ fn observed(here: ReplicaId, status: &Status, commit_index: u64, holders: &meta:
         matched: matched.copied().collect(),
         commit_index,
         reported_holders: holders.replicas.clone(),
+        impairments: impairments.clone(),
     }
 }
 

@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::cluster::impairment::level::is_much_worse;
 use crate::kv;
 use crate::meta::{self, CreationState, Desired};
 use crate::placement::RoutingTable;
@@ -42,6 +43,8 @@ pub struct Observed {
     pub commit_index: u64,
     /// The members of this group according to group 0, sorted.
     pub reported_holders: Vec<ReplicaId>,
+    /// The levels of impairment of this node, and of those that have reported theirs recently.
+    pub impairments: BTreeMap<NodeId, u32>,
 }
 
 /// The next step for the leader of a group.
@@ -68,6 +71,10 @@ impl Observed {
     fn is_complete(&self, replica: ReplicaId) -> bool {
         replica == self.here
             || self.matched.get(&replica).is_some_and(|matched| *matched >= self.commit_index)
+    }
+
+    fn can_take_over(&self, replica: ReplicaId) -> bool {
+        replica != self.here && self.voters.contains(&replica) && self.is_complete(replica)
     }
 
     /// Returns how many more voters can fail before the complete ones lose their majority, or `None` if they don't have
@@ -116,6 +123,28 @@ impl Observed {
 
 /// Returns the next step on the way from the observed members to the desired ones.
 pub fn decide(desired: &Desired, observed: &Observed) -> MoveStep {
+    // A node that is down has no level, so it does not make the others look impaired.
+    let level = |replica: &ReplicaId| observed.impairments.get(&replica.node()).copied();
+    let best = desired.leaders.iter().filter_map(level).min();
+    let is_impaired = |replica: &ReplicaId| {
+        level(replica).zip(best).is_some_and(|(level, best)| is_much_worse(level, best))
+    };
+    let leaders: Vec<ReplicaId> = desired.leaders.iter().copied().filter(|it| !is_impaired(it)).collect();
+    // This goes first, because an impaired leader may be unable to commit any other step.
+    if is_impaired(&observed.here)
+        && let Some(successor) = leaders.iter().find(|replica| observed.can_take_over(**replica))
+    {
+        return MoveStep::TransferLeader(*successor);
+    }
+    let preferred_leader = match desired.preferred_leader {
+        Some(preferred) if is_impaired(&preferred) => leaders.first().copied(),
+        other => other,
+    };
+    step_towards(&Desired { leaders, preferred_leader, ..desired.clone() }, observed)
+}
+
+/// Like [`decide`], for desired leaders that are not impaired.
+fn step_towards(desired: &Desired, observed: &Observed) -> MoveStep {
     if !observed.membership_committed {
         return MoveStep::Nothing;
     }
@@ -170,8 +199,7 @@ pub fn decide(desired: &Desired, observed: &Observed) -> MoveStep {
     if let Some(step) = step {
         return step;
     }
-    let takes_over =
-        |replica: &ReplicaId| *replica != here && voters.contains(replica) && observed.is_complete(*replica);
+    let takes_over = |replica: &ReplicaId| observed.can_take_over(*replica);
     match desired.preferred_leader {
         Some(preferred) if has_voters && extras.is_empty() && takes_over(&preferred) => {
             MoveStep::TransferLeader(preferred)

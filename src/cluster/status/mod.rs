@@ -5,6 +5,7 @@ pub mod absence;
 pub mod assessment;
 mod balance;
 mod doubts;
+mod impairments;
 pub mod problems;
 mod readiness;
 pub mod replicas;
@@ -182,6 +183,10 @@ impl ClusterStatus {
         unreachable.retain(|_| !self.replicas.lineage.is_isolated());
         for (number, error) in unreachable {
             let name = state.name_of(number).unwrap_or_default();
+            // A node that reports a bad link is not down.
+            if problems.iter().any(|it| it.reason == kinds::LINK_BAD.reason && it.nodes.contains(&name)) {
+                continue;
+            }
             let since = self.problem_tracker.since(Subject::Unreachable(number));
             let mut problem = unreachable_problem(&name, &error, has_majority);
             if !self.replicas.lineage.may_forward() {

@@ -121,6 +121,8 @@ impl ClusterStatus {
             let drained = cluster.state.absent.iter().filter(|(_, presence)| **presence == Presence::Drained);
             present.extend(drained.map(|(number, _)| immediate(Subject::Drained(*number))));
         }
+        present
+            .extend(self.impaired_members().into_iter().map(|(node, _)| immediate(Subject::Impaired(node))));
         let led = self.led_groups();
         if self.has_moving_replicas(&led) {
             present.push(immediate(Subject::Moving));
@@ -205,6 +207,7 @@ impl ClusterStatus {
         }
         problems.extend(self.absent_members(&cluster.state));
         problems.extend(self.missing_voters());
+        self.impairment_problems().into_iter().for_each(|problem| merge(&mut problems, problem));
         if cluster.state.is_paused() {
             let message = "all moves are paused, and failed nodes are not replaced";
             let since = self.problem_tracker.since(Subject::Paused);

@@ -18,6 +18,8 @@ pub(super) enum Subject {
     Missing(GroupId, NodeId),
     /// A member that this node is not connected to.
     Unreachable(NodeId),
+    /// A member whose disk or links are much worse than those of others.
+    Impaired(NodeId),
     /// A member that is leaving the cluster.
     Leaving(NodeId),
     /// A member that an operator has drained.

@@ -105,6 +105,13 @@ pub const SHUTTING_DOWN: Kind = Kind {
     fix: "start it again when it has stopped",
 };
 
+pub const LINK_BAD: Kind = Kind {
+    reason: "LINK_BAD",
+    severity: Severity::Warning,
+    title: "Bad network link at {nodes}",
+    fix: "check the firewalls, the MTU and the packet loss between these nodes, and whether they get processor time",
+};
+
 pub const CLOCKS_DIFFER: Kind = Kind {
     reason: "CLOCKS_DIFFER",
     severity: Severity::Warning,
@@ -220,6 +227,13 @@ pub const DISK_STALLED: Kind = Kind {
     severity: Severity::Critical,
     title: "The disk of {nodes} hangs",
     fix: "look for disk errors in the log of its kernel",
+};
+
+pub const DISK_SLOW: Kind = Kind {
+    reason: "DISK_SLOW",
+    severity: Severity::Warning,
+    title: "The disk of {nodes} is slow",
+    fix: "look for disk errors in the log of its kernel, and for other users of the disk",
 };
 
 pub const READ_FAILED: Kind = Kind {

@@ -43,7 +43,7 @@ async fn a_broken_connection_fails_its_callers_and_is_replaced() {
     two.inbox.release();
     send_until_delivered(&one, 2, Class::Append).await;
     assert!(one.peer_metric("connects_total", 2, "append").unwrap() >= 2.0);
-    wait_until("the old streams are gone", || two.transport.incoming.len() <= 3).await;
+    wait_until("the old streams are gone", || two.transport.incoming.len() <= 4).await;
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn an_incoming_connection_triggers_a_reconnect() {
 #[tokio::test]
 async fn a_connection_without_responses_is_closed() {
     let stall = Duration::from_millis(200);
-    let options = Options { stall: [stall; 3], ..quick() };
+    let options = Options { stall: [stall; 4], ..quick() };
     let (one, two) = pair(options).await;
     two.inbox.hold(Class::Control);
     let began = Instant::now();
@@ -158,7 +158,7 @@ async fn a_connection_without_responses_is_closed() {
 #[tokio::test]
 async fn slow_and_idle_connections_stay_open() {
     let stall = Duration::from_millis(400);
-    let options = Options { stall: [stall; 3], ..quick() };
+    let options = Options { stall: [stall; 4], ..quick() };
     let (one, two) = pair(options).await;
     let began = Instant::now();
     while began.elapsed() < 3 * stall {
@@ -221,7 +221,7 @@ async fn connections_are_replaced_after_a_secret_was_removed() {
     wait_until("the connection is replaced", || one.peer_metric("connects_total", 2, "append") == Some(2.0))
         .await;
     assert!(within_deadline(one.send(2, Class::Append, number(1, 8))).await.is_ok());
-    wait_until("the old connections are gone", || two.transport.incoming.len() == 3).await;
+    wait_until("the old connections are gone", || two.transport.incoming.len() == 4).await;
 }
 
 #[tokio::test]

@@ -93,7 +93,7 @@ async fn messages_up_to_the_limit_are_delivered() {
 #[tokio::test]
 async fn a_slow_inbox_limits_the_bytes_in_flight() {
     const MIB: usize = 1024 * 1024;
-    let options = Options { in_flight_bytes_max: [MIB; 3], ..Options::default() };
+    let options = Options { in_flight_bytes_max: [MIB; 4], ..Options::default() };
     let (one, two) = pair(options).await;
     two.inbox.hold(Class::Append);
     let calls: Vec<_> = (0..400).map(|i| one.send(2, Class::Append, number(i, 64 * 1024))).collect();
@@ -128,7 +128,7 @@ async fn a_slow_inbox_limits_the_messages_in_flight() {
 async fn a_full_queue_rejects_messages_and_recovers() {
     let options = Options {
         queue_messages_max: 10,
-        queue_bytes_max: [512 * 1024; 3],
+        queue_bytes_max: [512 * 1024; 4],
         in_flight_messages_max: 1,
         ..Options::default()
     };
@@ -161,7 +161,7 @@ async fn a_full_queue_rejects_messages_and_recovers() {
 async fn messages_that_wait_for_room_are_never_rejected() {
     const MIB: usize = 1024 * 1024;
     let options =
-        Options { queue_bytes_max: [4 * MIB; 3], in_flight_bytes_max: [MIB; 3], ..Options::default() };
+        Options { queue_bytes_max: [4 * MIB; 4], in_flight_bytes_max: [MIB; 4], ..Options::default() };
     for class in [Class::Append, Class::Snapshot] {
         let (one, two) = pair(options).await;
         // The rate limit delays all snapshots except the first until the same moment.

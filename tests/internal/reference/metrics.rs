@@ -60,8 +60,8 @@ const SECTIONS: [(&str, &str, &str); 12] = [
     (
         "rushkv_transport_",
         "Connections between nodes",
-        "`peer` is the number of the other node, and `class` is `control` (votes and heartbeats), `append` (log entries) \
-         or `snapshot`. The series of a peer end when it leaves the cluster. Messages from other nodes count as `unknown`. \
+        "`peer` is the number of the other node, and `class` is `control` (votes and heartbeats), `append` (log entries), \
+         `snapshot` or `probe` (a test of the link). The series of a peer end when it leaves the cluster. Messages from other nodes count as `unknown`. \
          Responses are not counted.",
     ),
     ("rushkv_wal_", "Write-ahead log", ""),

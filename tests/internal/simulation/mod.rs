@@ -500,7 +500,7 @@ impl Simulation {
             _ if granted.is_some() => CrashTrigger::Vote,
             Class::Append => CrashTrigger::Append,
             Class::Snapshot => CrashTrigger::Snapshot,
-            Class::Control => return,
+            Class::Control | Class::Probe => return,
         };
         self.trigger_crash(trigger, route.to.node());
     }

@@ -65,6 +65,8 @@ pub(super) fn check<M: 'static>(message: &[u8]) -> Result<()> {
     list(TypeId::of::<v1::HelloRequest>(), &[1, 7], Records, "the cluster has", MEMBERS_MAX, "members")?;
     list(TypeId::of::<v1::PrepareRequest>(), &[1, 3], Records, "the cluster has", MEMBERS_MAX, "members")?;
     list(TypeId::of::<v1::DissolveRequest>(), &[3], Records, "the cluster has", MEMBERS_MAX, "addresses")?;
+    list(TypeId::of::<v1::Frame>(), &[5, 2], Records, "the node has", MEMBERS_MAX, "links")?;
+    list(TypeId::of::<v1::Frame>(), &[5, 5], Numbers, "the node has", MEMBERS_MAX, "bad links")?;
     list(TypeId::of::<v1::Frame>(), &[2], Records, "the frame has", PEER_FRAME_MESSAGES_MAX, "messages")
 }
 

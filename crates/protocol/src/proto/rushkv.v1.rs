@@ -2994,6 +2994,34 @@ pub struct Frame {
     /// The number of the last durable batch in the sender's write-ahead log.
     #[prost(uint64, tag = "4")]
     pub last_batch: u64,
+    /// Only in the classes for control messages and probes.
+    #[prost(message, optional, tag = "5")]
+    pub impairment: ::core::option::Option<Impairment>,
+}
+/// How badly a node does its work. Each level stands for four times the delay of the one below it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Impairment {
+    /// From 0 (not impaired) to 10 (rejects writes). A node that is much worse than another one does not lead.
+    #[prost(uint32, tag = "1")]
+    pub level: u32,
+    /// The results of the node's latest probes. Links with level 0 are left out.
+    #[prost(message, repeated, tag = "2")]
+    pub links: ::prost::alloc::vec::Vec<LinkLevel>,
+    /// Whether its fsyncs, or its reads, are much slower than those of another node.
+    #[prost(bool, tag = "3")]
+    pub has_slow_writes: bool,
+    #[prost(bool, tag = "4")]
+    pub has_slow_reads: bool,
+    /// The numbers of the peers to which another node has a much better link.
+    #[prost(uint32, repeated, tag = "5")]
+    pub bad_links: ::prost::alloc::vec::Vec<u32>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkLevel {
+    #[prost(uint32, tag = "1")]
+    pub peer: u32,
+    #[prost(uint32, tag = "2")]
+    pub level: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Handshake {
@@ -3043,6 +3071,8 @@ pub enum MessageClass {
     Append = 2,
     /// Snapshots.
     Snapshot = 3,
+    /// Padding that tests the link. The response is empty.
+    Probe = 4,
 }
 impl MessageClass {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3055,6 +3085,7 @@ impl MessageClass {
             Self::Control => "MESSAGE_CLASS_CONTROL",
             Self::Append => "MESSAGE_CLASS_APPEND",
             Self::Snapshot => "MESSAGE_CLASS_SNAPSHOT",
+            Self::Probe => "MESSAGE_CLASS_PROBE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3064,6 +3095,7 @@ impl MessageClass {
             "MESSAGE_CLASS_CONTROL" => Some(Self::Control),
             "MESSAGE_CLASS_APPEND" => Some(Self::Append),
             "MESSAGE_CLASS_SNAPSHOT" => Some(Self::Snapshot),
+            "MESSAGE_CLASS_PROBE" => Some(Self::Probe),
             _ => None,
         }
     }
@@ -6955,14 +6987,10 @@ pub struct Member {
     /// A random id of the data directory. It distinguishes two nodes with the same name.
     #[prost(string, tag = "6")]
     pub disk_id: ::prost::alloc::string::String,
-    /// Incremented whenever the node changes its address, zone, weight or impairment. Of several versions of these values,
-    /// the one with the highest number is current.
+    /// Incremented whenever the node changes its address, zone or weight. Of several versions of these values, the one
+    /// with the highest number is current.
     #[prost(uint64, tag = "7")]
     pub update_number: u64,
-    /// How badly the node handles writes, from 0 (healthy) to 10 (not at all). Nodes that are much worse than the best one
-    /// do not become leaders.
-    #[prost(uint32, tag = "8")]
-    pub impairment: u32,
     /// The highest cluster version that the node's program supports. Only set where a node describes itself.
     #[prost(uint32, tag = "9")]
     pub cluster_version_max: u32,

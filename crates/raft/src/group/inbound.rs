@@ -111,7 +111,7 @@ impl Group {
                         self.metrics.heartbeats_received.inc();
                         reserve(&self.controls, 1)?
                     }
-                    Class::Append | Class::Snapshot => {
+                    Class::Append | Class::Snapshot | Class::Probe => {
                         self.metrics.appends_received.inc();
                         self.metrics.entries_received.inc_by(append.entries.len() as u64);
                         reserve(&self.appends, bytes + APPEND_COST)?

@@ -34,6 +34,8 @@ pub enum Class {
     Append,
     /// Snapshots.
     Snapshot,
+    /// Messages with which a node tests its links. Replicas neither send nor receive them.
+    Probe,
 }
 
 /// Why there is no response to a message.

@@ -243,7 +243,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     {
         let response_timeout = match self.class {
             Class::Control => option.soft_ttl(),
-            Class::Append | Class::Snapshot => RESPONSE_TIMEOUT,
+            Class::Append | Class::Snapshot | Class::Probe => RESPONSE_TIMEOUT,
         };
         let pipeline = Pipeline {
             peer: self,
@@ -487,7 +487,7 @@ where
         let metrics = &self.peer.metrics;
         match self.peer.class {
             Class::Control => metrics.heartbeats_sent.inc(),
-            Class::Append | Class::Snapshot => {
+            Class::Append | Class::Snapshot | Class::Probe => {
                 metrics.appends_sent.inc();
                 metrics.entries_sent.inc_by(request.entries.len() as u64);
             }

@@ -24,7 +24,7 @@ use super::presence::{Move, Presence};
 use super::recovery::Recovery;
 use super::settings::Setting;
 use super::splits::SplitCommand;
-use super::state::{CANT_WRITE, JoinTarget, Member, MemberState, RemovedMember, State};
+use super::state::{JoinTarget, Member, MemberState, RemovedMember, State};
 use super::users::{UserChange, UserUpdate};
 use crate::placement::{Placement, RoutingTable, partitions_needed, place, place_around};
 
@@ -75,7 +75,7 @@ pub enum Command {
     CreateCluster(CreateCluster),
     /// Records that the partition's Raft group has been initialized.
     PartitionCreated(PartitionId),
-    /// Updates the address, zone, weight and impairment of a member. Its name and disk id never change.
+    /// Updates the address, zone and weight of a member. Its name and disk id never change.
     UpdateMember {
         number: NodeId,
         /// See [`Member::update_number`].
@@ -83,8 +83,6 @@ pub enum Command {
         address: String,
         zone: String,
         weight: u32,
-        /// See [`Member::impairment`].
-        impairment: u32,
     },
     /// Adds a node to the cluster and moves a share of the replicas to it. The response contains the new member's
     /// number.
@@ -221,8 +219,8 @@ impl State {
                 let partition = self.partitions.get_mut(&id).ok_or(format!("there is no partition {id}"))?;
                 partition.creation = CreationState::Created;
             }
-            Command::UpdateMember { number, update_number, address, zone, weight, impairment } => {
-                self.update(number, update_number, address, zone, weight, impairment)?;
+            Command::UpdateMember { number, update_number, address, zone, weight } => {
+                self.update(number, update_number, address, zone, weight)?;
             }
             Command::Join(join) => {
                 return self.cancellable(|state| state.join(join)).map(Response::Number);
@@ -355,7 +353,6 @@ impl State {
         address: String,
         zone: String,
         weight: u32,
-        impairment: u32,
     ) -> Result<(), String> {
         check_weight(weight)?;
         let member = self.members.get_mut(&number).ok_or(format!("there is no member {number}"))?;
@@ -363,7 +360,6 @@ impl State {
             return Ok(()); // outdated
         }
         member.update_number = update_number;
-        member.impairment = impairment.min(CANT_WRITE);
         let moves = (&member.zone, member.weight) != (&zone, weight);
         (member.zone, member.weight) = (zone, weight);
         let compared = canonical(&address);
@@ -438,11 +434,7 @@ impl State {
         let number = self.next_number;
         self.next_number.0 += 1;
         let state = MemberState::Active;
-        let (update_number, impairment) = (0, 0);
-        self.members.insert(
-            number,
-            Member { name, address, update_number, zone, weight, impairment, disk_id, state },
-        );
+        self.members.insert(number, Member { name, address, update_number: 0, zone, weight, disk_id, state });
         self.group0.add(group0_replica(number));
         self.place_partitions();
         Ok(number)

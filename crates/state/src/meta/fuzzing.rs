@@ -101,7 +101,6 @@ fn member(name: &str) -> Member {
         weight: 1,
         disk_id: name.repeat(2),
         update_number: 0,
-        impairment: 0,
         state: MemberState::Active,
     }
 }
@@ -127,14 +126,7 @@ pub fn history_seeds() -> Vec<Vec<u8>> {
         Command::CreateCluster(form(&["a"])),
         Command::PartitionCreated(PartitionId(2)),
         Command::Join(join),
-        Command::UpdateMember {
-            number: NodeId(2),
-            update_number: 1,
-            address,
-            zone,
-            weight: 3,
-            impairment: 10,
-        },
+        Command::UpdateMember { number: NodeId(2), update_number: 1, address, zone, weight: 3 },
         Command::ReportHolders { group: GroupId(1), holders: holders.clone(), index: 7 },
         Command::ReplaceDestroyed { partition: PartitionId(1), replica: holders[0] },
         Command::Leave(NodeId(3)),

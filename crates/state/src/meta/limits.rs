@@ -94,8 +94,7 @@ pub fn check_bounds(command: &Command) -> Result<(), String> {
 
 /// Checks the sizes and characters of a member's fields.
 pub fn check_member(member: &Member) -> Result<(), String> {
-    let Member { name, address, zone, disk_id, update_number: _, weight: _, impairment: _, state: _ } =
-        member;
+    let Member { name, address, zone, disk_id, update_number: _, weight: _, state: _ } = member;
     check_names(name, address, zone, disk_id)
 }
 

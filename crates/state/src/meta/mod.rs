@@ -41,8 +41,7 @@ pub use rushkv_base::version::{FIRST_VERSION, supported_version};
 pub use settings::{Setting, Settings};
 pub use splits::{CHILD_GENERATION, Split, SplitCommand, SplitPhase};
 pub use state::{
-    CANT_WRITE, Generations, IMPAIRMENT_MARGIN, JoinTarget, Member, MemberState, RemovedMember, State,
-    group0_replica, number_members,
+    Generations, JoinTarget, Member, MemberState, RemovedMember, State, group0_replica, number_members,
 };
 pub use token_index::{Login, TokenError, TokenIndex};
 pub use users::{ANONYMOUS, Token, User, UserChange, UserUpdate, Users};

@@ -57,7 +57,7 @@ pub struct Desired {
     pub learners: Vec<ReplicaId>,
     /// `None` if it does not matter which voter is the leader.
     pub preferred_leader: Option<ReplicaId>,
-    /// The voters that may lead, starting with the preferred leader.
+    /// The voters that may lead, starting with the preferred leader. Leaders leave out impaired nodes, too.
     pub leaders: Vec<ReplicaId>,
     /// Whether the metadata group assigns a new replica id to a desired replica that was excluded from its group. This
     /// is false for the metadata group itself, where a node only ever has one replica.

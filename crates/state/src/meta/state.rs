@@ -17,13 +17,6 @@ use super::users::Users;
 use super::voters::group0_voters;
 use crate::placement::{Candidate, Placement, Route, RoutingTable};
 
-/// The impairment of a member that rejects writes.
-pub const CANT_WRITE: u32 = 10;
-
-/// A replica must not be the leader if its member's impairment exceeds the lowest one in the group by at least this
-/// much.
-pub const IMPAIRMENT_MARGIN: u32 = 2;
-
 /// Whether a member is active or about to be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum MemberState {
@@ -39,15 +32,11 @@ pub struct Member {
     /// The `host:port` that other nodes connect to. Empty if another member has taken over the address and this member
     /// has not announced a new one yet.
     pub address: String,
-    /// Sequence number of the member's latest announcement (address, zone, weight and impairment). Older announcements
-    /// are ignored.
+    /// Sequence number of the member's latest announcement (address, zone and weight). Older announcements are ignored.
     pub update_number: u64,
     pub zone: String,
     /// Share of the data relative to other members, from 1 to [`WEIGHT_MAX`](rushkv_base::limits::WEIGHT_MAX).
     pub weight: u32,
-    /// How badly the member handles writes, from 0 (not impaired) to [`CANT_WRITE`]. Replicas on a member that is much
-    /// worse than the others must not be leaders.
-    pub impairment: u32,
     /// Id of the data directory, which distinguishes two nodes with the same name.
     pub disk_id: String,
     pub state: MemberState,
@@ -200,7 +189,7 @@ impl State {
             // The target of a move may not have any data yet.
             let target = self.moves.get(&id).map(|it| it.to);
             desired.lost.retain(|replica| Some(replica.node()) != target);
-            self.remove_impaired(&mut desired.leaders);
+            self.remove_drained(&mut desired.leaders);
             desired.preferred_leader = desired.leaders.first().copied();
             return Some(desired);
         }
@@ -216,25 +205,17 @@ impl State {
         let lost = voters.iter().chain(&learners).copied().filter(|replica| self.is_lost(replica.node()));
         let lost = lost.collect();
         let mut leaders = voters.clone();
-        self.remove_impaired(&mut leaders);
+        self.remove_drained(&mut leaders);
         // If all voters may lead, there is no preferred leader.
         let preferred_leader = leaders.first().copied().filter(|_| leaders.len() < voters.len());
         Some(Desired { learners, voters, preferred_leader, leaders, replaces_excluded: false, lost })
     }
 
-    /// Removes the replicas whose nodes are drained or handle writes much worse than the best node.
-    fn remove_impaired(&self, replicas: &mut Vec<ReplicaId>) {
-        let impairment = |replica: &ReplicaId| match self.presence(replica.node()) {
-            // A drained member leads only if no other member can.
-            Presence::Drained => CANT_WRITE + IMPAIRMENT_MARGIN,
-            _ => self.members.get(&replica.node()).map_or(CANT_WRITE, |member| member.impairment),
-        };
-        // An unreachable member can't take over, so its last reported impairment must not disqualify other members from
-        // leading.
-        let is_reachable =
-            |replica: &&ReplicaId| !matches!(self.presence(replica.node()), Presence::Away | Presence::Lost);
-        let best = replicas.iter().filter(is_reachable).map(impairment).min().unwrap_or(CANT_WRITE);
-        replicas.retain(|replica| impairment(replica) < best + IMPAIRMENT_MARGIN);
+    /// Removes the replicas on drained members, unless no other member can take over.
+    fn remove_drained(&self, replicas: &mut Vec<ReplicaId>) {
+        if replicas.iter().any(|replica| self.presence(replica.node()) == Presence::Present) {
+            replicas.retain(|replica| self.presence(replica.node()) != Presence::Drained);
+        }
     }
 
     /// Returns whether the replica was desired at some point and no longer is. Returns false for a replica that is

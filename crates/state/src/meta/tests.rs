@@ -28,7 +28,6 @@ fn member(name: &str) -> Member {
         weight: 1,
         disk_id: format!("disk of {name}"),
         update_number: 0,
-        impairment: 0,
         state: MemberState::Active,
     }
 }
@@ -195,7 +194,6 @@ fn partitions_are_created_and_members_updated() {
         address: "h:1".into(),
         zone: "z".into(),
         weight,
-        impairment: 0,
     };
     apply(&mut state, update(1, 2)).unwrap();
     assert_eq!(state.members[&NodeId(1)].address, "h:1");
@@ -203,30 +201,6 @@ fn partitions_are_created_and_members_updated() {
     assert_rejected(&mut state, update(2, 2), "no member");
     assert_rejected(&mut state, update(1, 0), "weight");
     assert_rejected(&mut state, update(1, 1001), "weight");
-}
-
-#[test]
-fn impaired_members_do_not_lead() {
-    let mut state = new_cluster(&["a", "b", "c"]);
-    let mut update_number = 0;
-    let mut leaders = |impairments: [u32; 3]| {
-        for (number, impairment) in (1..).map(NodeId).zip(impairments) {
-            update_number += 1;
-            let Member { address, zone, weight, .. } = state.members[&number].clone();
-            let update = Command::UpdateMember { number, update_number, address, zone, weight, impairment };
-            apply(&mut state, update).unwrap();
-        }
-        let groups = state.partitions.keys().map(|id| id.group());
-        let leader = |group| state.desired(group).unwrap().preferred_leader.unwrap().node().0;
-        let leaders: BTreeSet<u32> = groups.map(leader).collect();
-        let meta = state.desired(GroupId::META).unwrap().preferred_leader.map(|leader| leader.node().0);
-        (leaders.into_iter().collect::<Vec<_>>(), meta)
-    };
-    assert_eq!(leaders([0, 0, 0]), (vec![1, 2, 3], None));
-    assert_eq!(leaders([1, 0, 0]), (vec![1, 2, 3], None), "the difference is small");
-    assert_eq!(leaders([2, 0, 1]), (vec![2, 3], Some(2)));
-    assert_eq!(leaders([CANT_WRITE, CANT_WRITE, 0]), (vec![3], Some(3)));
-    assert_eq!(leaders([CANT_WRITE; 3]), (vec![1, 2, 3], None), "no replica is better");
 }
 
 #[test]
@@ -298,14 +272,7 @@ fn a_member_with_a_higher_weight_gets_more_replicas() {
     let (address, zone) = ("d:8080".to_string(), String::new());
     apply(
         &mut state,
-        Command::UpdateMember {
-            number: NodeId(4),
-            update_number: 1,
-            address,
-            zone,
-            weight: 9,
-            impairment: 3,
-        },
+        Command::UpdateMember { number: NodeId(4), update_number: 1, address, zone, weight: 9 },
     )
     .unwrap();
     assert_eq!(held(&state), 16);
@@ -354,7 +321,7 @@ fn members_never_share_an_address_in_different_spellings() {
     // If a member takes over an address, the other member has none until it announces a new one.
     let address = "127.0.0.1:1".to_string();
     let (number, zone) = (NodeId(2), String::new());
-    let update = Command::UpdateMember { number, update_number: 1, address, zone, weight: 1, impairment: 0 };
+    let update = Command::UpdateMember { number, update_number: 1, address, zone, weight: 1 };
     apply(&mut state, update).unwrap();
     let addresses: Vec<&str> = state.members.values().map(|member| member.address.as_str()).collect();
     assert_eq!(addresses, ["", "127.0.0.1:1"]);
@@ -538,7 +505,6 @@ fn commands_and_responses_round_trip() {
         address: "h:1".into(),
         zone: "z".into(),
         weight: 3,
-        impairment: 2,
     };
     let recovery = Recovery {
         revision_base: 0,
@@ -653,7 +619,7 @@ proptest! {
                     let number = active[which.index(active.len())];
                     let Member { address, update_number, zone, .. } = state.members[&number].clone();
                     let update_number = update_number + 1;
-                    let update = Command::UpdateMember { number, update_number, address, zone, weight, impairment: 0 };
+                    let update = Command::UpdateMember { number, update_number, address, zone, weight };
                     apply(&mut state, update).unwrap();
                 }
                 Event::Settle => reconcile_all(&mut state),

@@ -136,7 +136,6 @@ mod tests {
             weight: 1,
             disk_id: format!("disk-{name}"),
             update_number: 0,
-            impairment: 0,
             state: MemberState::Active,
         };
         let mut state = State::default();

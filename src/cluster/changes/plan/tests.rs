@@ -12,7 +12,6 @@ fn member(name: &str) -> Member {
         update_number: 0,
         zone: String::new(),
         weight: 1,
-        impairment: 0,
         disk_id: format!("disk-{name}"),
         state: MemberState::Active,
     }

@@ -38,7 +38,6 @@ fn member(name: &str, zone: &str) -> Member {
         update_number: 0,
         zone: zone.into(),
         weight: 1,
-        impairment: 0,
         disk_id: format!("disk-{name}"),
         state: MemberState::Active,
     }

@@ -90,7 +90,6 @@ impl Membership {
             update_number: 0,
             zone: self.options.zone.clone(),
             weight: self.options.weight,
-            impairment: self.impairment.level(),
             disk_id: self.data_dir.disk_id().to_string(),
             cluster_version_max: meta::supported_version(),
         }
@@ -340,7 +339,6 @@ impl Membership {
             address: mine.address,
             zone: mine.zone,
             weight: mine.weight,
-            impairment: mine.impairment,
         };
         self.router.metadata.change(&command, Instant::now() + COMMAND_TIMEOUT).await?;
         Ok(true)
@@ -459,7 +457,6 @@ pub(crate) fn member(one: Member) -> meta::Member {
         update_number: one.update_number,
         zone: one.zone,
         weight: one.weight,
-        impairment: one.impairment,
         disk_id: one.disk_id,
         state: meta::MemberState::Active,
     }

@@ -274,7 +274,6 @@ mod tests {
             weight: 1,
             disk_id: format!("disk-{name}"),
             update_number: 0,
-            impairment: 0,
             state: meta::MemberState::Active,
         };
         let mut state = meta::State::default();

@@ -1,6 +1,7 @@
 //! Tests each rule separately, and all rules together in a model of a group whose members change.
 
 mod halted;
+mod impaired;
 mod lost;
 
 use proptest::prelude::*;
@@ -38,6 +39,7 @@ fn observed(voters: &[u32], learners: &[u32]) -> Observed {
         matched: holders.iter().map(|replica| (*replica, 100)).collect(),
         commit_index: 100,
         reported_holders: holders,
+        impairments: BTreeMap::new(),
     }
 }
 
@@ -164,7 +166,6 @@ fn state(names: &[&str]) -> State {
         weight: 1,
         disk_id: format!("disk of {name}"),
         update_number: 0,
-        impairment: 0,
         state: MemberState::Active,
     };
     let mut state = State::default();
@@ -433,6 +434,7 @@ impl Model {
                 .map(|(replica, log)| (*replica, *log))
                 .collect(),
             commit_index: self.commit,
+            impairments: BTreeMap::new(),
             reported_holders: self.partition.holders.replicas.clone(),
         })
     }

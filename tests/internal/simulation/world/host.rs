@@ -195,7 +195,11 @@ impl Host {
         let tokens = watch::Sender::default().subscribe();
         let router = Router::new(
             &local,
-            Peers::new(&local, SimulatedPeers(self.id, Default::default()), tokens.clone()),
+            Peers::new(
+                &local,
+                SimulatedPeers(self.id, Default::default(), Default::default()),
+                tokens.clone(),
+            ),
             &registry,
         )
         .unwrap();

@@ -31,7 +31,6 @@ pub async fn bootstrap_with(nodes: u32, replicas: u32, partitions: u32) {
         weight: 1,
         disk_id: format!("disk{id}"),
         update_number: 0,
-        impairment: 0,
         state: MemberState::Active,
     });
     let mut members: BTreeMap<NodeId, Member> = meta::number_members(members);

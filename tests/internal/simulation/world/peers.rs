@@ -24,12 +24,12 @@ use crate::proto::v1;
 use crate::request::{CutRequest, CutRound, Deadline};
 use crate::router::serve::NodeHandler;
 use crate::simulation::sim;
-use crate::transport::{Kind, UsersRevision};
+use crate::transport::{Impairments, Kind, UsersRevision};
 use crate::types::NodeId;
 
 /// The other nodes, as this one reaches them.
 #[derive(Debug)]
-pub struct SimulatedPeers(pub(super) NodeId, pub(super) UsersRevision);
+pub struct SimulatedPeers(pub(super) NodeId, pub(super) UsersRevision, pub(super) Impairments);
 
 impl Network for SimulatedPeers {
     fn is_connected(&self, node: NodeId) -> bool {
@@ -39,6 +39,10 @@ impl Network for SimulatedPeers {
 
     fn address(&self, node: NodeId) -> Option<String> {
         Some(node.0.to_string())
+    }
+
+    fn impairments(&self) -> &Impairments {
+        &self.2
     }
 
     fn users_revision(&self) -> &UsersRevision {

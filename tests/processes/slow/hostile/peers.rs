@@ -230,7 +230,6 @@ async fn oversized_requests_are_rejected() {
     let node = v1::Member {
         cluster_version_max: 2,
         update_number: 0,
-        impairment: 0,
         number: 0,
         name: long,
         address: "localhost:1".into(),

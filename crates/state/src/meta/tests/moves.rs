@@ -245,8 +245,8 @@ fn the_weight_of_an_operator_takes_precedence() {
     apply(&mut state, Command::SetWeight { number: NodeId(2), weight: 5 }).unwrap();
     assert_eq!((share(&state), state.weight_of(NodeId(2))), (10, 5));
     let Member { address, zone, .. } = state.members[&NodeId(2)].clone();
-    let (number, update_number, impairment) = (NodeId(2), 1, 0);
-    let update = Command::UpdateMember { number, update_number, address, zone, weight: 2, impairment };
+    let (number, update_number) = (NodeId(2), 1);
+    let update = Command::UpdateMember { number, update_number, address, zone, weight: 2 };
     apply(&mut state, update).unwrap();
     assert_eq!(share(&state), 10);
     assert_rejected(&mut state, Command::SetWeight { number, weight: 0 }, "between 1 and");

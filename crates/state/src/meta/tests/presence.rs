@@ -165,24 +165,6 @@ fn no_member_leaves_while_an_absent_one_is_needed() {
 }
 
 #[test]
-fn an_unreachable_member_does_not_keep_an_impaired_leader_in_place() {
-    let mut state = cluster(&["a", "b", "c"], 3);
-    for (number, impairment) in [(NodeId(1), CANT_WRITE), (NodeId(3), 3)] {
-        let Member { address, zone, weight, .. } = state.members[&number].clone();
-        let update = Command::UpdateMember { number, update_number: 1, address, zone, weight, impairment };
-        apply(&mut state, update).unwrap();
-    }
-    for presence in [Presence::Away, Presence::Lost] {
-        set(&mut state, 2, presence);
-        for group in [GroupId::META, PartitionId(0).group()] {
-            let leaders = state.desired(group).unwrap().leaders;
-            let may_lead = |number: u32| leaders.iter().any(|replica| replica.node() == NodeId(number));
-            assert!(may_lead(3) && !may_lead(1), "{presence}: {leaders:?}");
-        }
-    }
-}
-
-#[test]
 fn a_member_that_is_away_can_be_neither_drained_nor_undrained() {
     let mut state = cluster(&["a", "b", "c", "d"], 3);
     let change = |from, to| Command::SetPresence { number: NodeId(2), from, to };
@@ -208,14 +190,6 @@ fn a_drained_member_leads_only_if_no_other_one_can() {
     }
     assert_eq!((state.placement(), sizes(&state)), (placement, sizes_before));
     assert_eq!(decode_state(encode_state(&state, 9)).unwrap(), (state.clone(), 9));
-    // Even a member that can't write is a better leader than one that is about to stop.
-    for number in [1, 3].map(NodeId) {
-        let Member { address, zone, weight, .. } = state.members[&number].clone();
-        let impairment = u32::MAX;
-        let update = Command::UpdateMember { number, update_number: 1, address, zone, weight, impairment };
-        apply(&mut state, update).unwrap();
-    }
-    assert_eq!(leaders(&state, GroupId::META), [1, 3].into());
     set(&mut state, 1, Presence::Drained);
     set(&mut state, 3, Presence::Drained);
     assert_eq!(leaders(&state, GroupId::META), [1, 2, 3].into());

@@ -6,7 +6,6 @@ fn peer_state(name: &str, seen: &[&str]) -> v1::PeerState {
     v1::PeerState {
         node: Some(v1::Member {
             update_number: 0,
-            impairment: 0,
             number: 0,
             cluster_version_max: crate::meta::FIRST_VERSION,
             name: name.into(),

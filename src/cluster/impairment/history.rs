@@ -1,21 +1,17 @@
-//! Measures how badly this node handles writes. The node announces the result to the cluster. If other nodes handle
-//! writes much better, leadership moves to them: see [`crate::meta::Member::impairment`].
+//! Smooths the levels that a node observes for one cause.
 //!
-//! To keep leadership from moving back and forth, brief disk slowdowns are ignored, and a node may lead again only
+//! To keep leadership from moving back and forth, brief slowdowns are ignored, and a node may lead again only
 //! after a minute without problems. This time doubles if the problems return soon, for example because the free disk
 //! space stays close to the reserve.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use rushkv_protocol::backoff::Backoff;
 use tokio::time::Instant;
 
-use super::Replicas;
-use crate::meta::{CANT_WRITE, IMPAIRMENT_MARGIN};
+use super::level::{CANT_WRITE, MARGIN, is_much_worse};
 
-/// How long writes must be slow before the node reports it.
+/// How long a slowdown must last before the node reports it.
 const SLOW_AFTER: Duration = Duration::from_secs(10);
 
 /// How long an improvement must last before the node reports it. This time doubles, up to [`BETTER_AFTER_MAX`], if the
@@ -23,18 +19,12 @@ const SLOW_AFTER: Duration = Duration::from_secs(10);
 const BETTER_AFTER: Duration = Duration::from_secs(60);
 const BETTER_AFTER_MAX: Duration = Duration::from_secs(600);
 
-/// An fsync that takes fewer milliseconds than this is normal and has level 0. Level 1 starts at this duration, and
-/// each further level starts at four times the duration of the previous one.
-const NORMAL_MS: u128 = 10;
-
-#[derive(Debug, Default)]
-pub(crate) struct Impairment {
-    level: AtomicU32,
-    history: Mutex<History>,
-}
+/// Health shows a slowdown until it has not been observed for this long. The operator then sees that a repair has worked,
+/// although the node does not lead yet.
+const SHOWN_FOR: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-struct History {
+pub(super) struct History {
     level: u32,
     /// Set while the observed level stays consistently above or below `level`. Holds the time when the deviation began
     /// and the closest value to `level` observed since.
@@ -46,8 +36,8 @@ struct History {
     reference: u32,
     /// When `reference` last fell, unless it has risen since then.
     improved_at: Option<Instant>,
-    /// Number and total duration (in seconds) of the log's fsyncs at the last check.
-    fsyncs: (u64, f64),
+    /// When the last observation was bad enough to move leadership.
+    bad_at: Option<Instant>,
 }
 
 impl Default for History {
@@ -58,59 +48,26 @@ impl Default for History {
             better_after: Backoff::new(BETTER_AFTER, BETTER_AFTER_MAX),
             reference: 0,
             improved_at: None,
-            fsyncs: (0, 0.0),
+            bad_at: None,
         }
     }
-}
-
-impl Impairment {
-    pub(crate) fn level(&self) -> u32 {
-        self.level.load(Ordering::Relaxed)
-    }
-}
-
-impl Impairment {
-    /// Updates the impairment level. Called once a second.
-    pub(crate) fn update(&self, replicas: &Replicas) {
-        let mut history = self.history.lock();
-        let fsync = history.fsync(replicas.wal.fsyncs()).max(replicas.wal.writer_blocked_for());
-        let seen = match replicas.disk.is_low() {
-            true => Some(CANT_WRITE),
-            false => fsync.map(slowness),
-        };
-        // If there was no fsync, there is no new information about the disk.
-        let Some(seen) = seen else { return };
-        let before = history.level;
-        let level = history.observe(seen, Instant::now());
-        if level != before {
-            let fsync_ms = fsync.unwrap_or_default().as_millis();
-            match level > before {
-                true => tracing::warn!(
-                    level,
-                    fsync_ms,
-                    "writes are slow or rejected on this node: moving leadership to other nodes"
-                ),
-                false => tracing::info!(level, fsync_ms, "writes have improved on this node"),
-            }
-        }
-        self.level.store(level, Ordering::Relaxed);
-    }
-}
-
-fn slowness(fsync: Duration) -> u32 {
-    let times = fsync.as_millis() / NORMAL_MS;
-    times.checked_ilog2().map_or(0, |log| log / 2 + 1).min(CANT_WRITE - 1)
 }
 
 impl History {
-    /// Returns the mean duration of an fsync since the last call, or `None` if there were no fsyncs.
-    fn fsync(&mut self, now: (u64, f64)) -> Option<Duration> {
-        let (count, seconds) = (now.0 - self.fsyncs.0, now.1 - self.fsyncs.1);
-        self.fsyncs = now;
-        (count > 0).then(|| Duration::from_secs_f64((seconds / count as f64).max(0.0)))
+    pub fn level(&self) -> u32 {
+        self.level
     }
 
-    fn observe(&mut self, seen: u32, now: Instant) -> u32 {
+    /// Returns whether the level is much worse than `best`, and its cause is still there.
+    pub fn is_problem(&self, best: u32, now: Instant) -> bool {
+        is_much_worse(self.level, best) && self.bad_at.is_some_and(|bad_at| now - bad_at < SHOWN_FOR)
+    }
+
+    /// Records an observation, and returns the level to report.
+    pub fn observe(&mut self, seen: u32, now: Instant) -> u32 {
+        if seen >= MARGIN {
+            self.bad_at = Some(now);
+        }
         if seen == self.level {
             self.change = None;
             return self.level;
@@ -130,7 +87,7 @@ impl History {
         if now - since >= lasts {
             self.level = if seen == CANT_WRITE { seen } else { nearest };
             self.change = None;
-            if self.level.abs_diff(self.reference) >= IMPAIRMENT_MARGIN {
+            if self.level.abs_diff(self.reference) >= MARGIN {
                 if self.level < self.reference {
                     self.improved_at = Some(now);
                 } else if let Some(improved_at) = self.improved_at.take() {
@@ -159,9 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn each_factor_of_four_adds_a_level() {
-        let levels = [1, 9, 10, 39, 40, 159, 160, 640, 3_600_000].map(Duration::from_millis).map(slowness);
-        assert_eq!(levels, [0, 0, 1, 1, 2, 2, 3, 4, CANT_WRITE - 1]);
+    fn a_problem_is_relative_and_ends_soon_after_its_cause() {
+        let (mut history, mut now) = (History::default(), Instant::now());
+        levels(&mut history, &mut now, [3; 10]);
+        assert!(!history.is_problem(0, now));
+        levels(&mut history, &mut now, [3]);
+        assert!(history.is_problem(1, now) && !history.is_problem(2, now));
+        assert_eq!(levels(&mut history, &mut now, [0; 5]), [3; 5]);
+        assert!(!history.is_problem(0, now));
     }
 
     #[test]

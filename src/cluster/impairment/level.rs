@@ -1,0 +1,35 @@
+//! The scale on which nodes compare their disks and their links.
+
+use std::time::Duration;
+
+/// The level of a node that rejects writes.
+pub(super) const CANT_WRITE: u32 = 10;
+
+/// The level of a link that does not carry a probe in time.
+pub(super) const CUT: u32 = 6;
+
+/// Levels that differ by less are about equal. Two delays that differ by this much are at least four times apart.
+pub(super) const MARGIN: u32 = 2;
+
+/// A shorter delay is normal and has level 0. Level 1 starts here, and each further level at four times the previous one.
+const NORMAL: Duration = Duration::from_millis(10);
+
+pub(super) fn of_delay(delay: Duration) -> u32 {
+    let times = delay.as_millis() / NORMAL.as_millis();
+    times.checked_ilog2().map_or(0, |log| log / 2 + 1).min(CANT_WRITE - 1)
+}
+
+pub(in crate::cluster) fn is_much_worse(level: u32, other: u32) -> bool {
+    level.saturating_sub(other) >= MARGIN
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_factor_of_four_adds_a_level() {
+        let levels = [1, 9, 10, 39, 40, 159, 160, 640, 3_600_000].map(Duration::from_millis).map(of_delay);
+        assert_eq!(levels, [0, 0, 1, 1, 2, 2, 3, 4, CANT_WRITE - 1]);
+    }
+}
