@@ -103,6 +103,32 @@ impl Network {
         self.filter(host, &(rules + "}\n"));
     }
 
+    /// Drops the packets that a host sends to another one, or receives from it.
+    pub fn cut_link(&self, host: usize, other: usize) {
+        self.drop_packets(host, &format!("ip saddr {}", self.address(other)));
+        self.drop_packets(other, &format!("ip saddr {}", self.address(host)));
+    }
+
+    /// Drops the large packets of a host, as a tunnel with a wrong MTU does. That includes those of the test.
+    pub fn drop_large_packets(&self, host: usize) {
+        // The receivers drop them, because the sender's kernel would notice that, and try again immediately.
+        let sender = self.address(host);
+        for receiver in 0..=self.hosts {
+            let from = if receiver == host { "iifname != lo".into() } else { format!("ip saddr {sender}") };
+            self.drop_packets(receiver, &format!("{from} meta length > 1400"));
+        }
+    }
+
+    fn drop_packets(&self, receiver: usize, condition: &str) {
+        let chain = format!("chain inbound {{ type filter hook input priority 0;\n{condition} drop\n}}\n");
+        self.filter(receiver, &format!("table ip cut {{\n{chain}}}\n"));
+    }
+
+    /// Restores all links.
+    pub fn heal_all(&self) {
+        (0..=self.hosts).for_each(|host| self.heal(host));
+    }
+
     /// Restores all links of a host.
     pub fn heal(&self, host: usize) {
         self.filter(host, "table ip cut {}\ndelete table ip cut\n");

@@ -8,6 +8,7 @@ use rushkv_protocol::random::Random;
 
 use super::bit_flips;
 use super::fault_scenarios::{self, LostData};
+use super::limps::{self, Limp};
 use super::slow_link::{LinkQuality, SlowLinks};
 use super::testbed::{NODES, Testbed};
 use rushkv_testkit::network::Cut;
@@ -45,6 +46,15 @@ pub enum Fault {
         node: Option<usize>,
         quality: LinkQuality,
         seconds: u64,
+    },
+    /// The node works badly, until the cluster has recovered from that.
+    Limp {
+        node: usize,
+        limp: Limp,
+    },
+    /// The node restarts while the others can't write their logs.
+    StalledLogs {
+        node: usize,
     },
     /// Everything that was not fsynced is lost.
     PowerLoss {
@@ -129,6 +139,10 @@ impl Fault {
             Fault::Stop { .. } => "stop".into(),
             Fault::SlowLinks { node: Some(_), .. } => "slow links of a node".into(),
             Fault::SlowLinks { node: None, .. } => "slow links of all".into(),
+            Fault::Limp { limp: Limp::LargePacketsDropped, .. } => "limp: large packets dropped".into(),
+            Fault::Limp { limp: Limp::LinkCut, .. } => "limp: one link cut".into(),
+            Fault::Limp { limp: Limp::SlowReads, .. } => "limp: slow reads".into(),
+            Fault::StalledLogs { .. } => "stalled logs".into(),
             Fault::PowerLoss { .. } => "power loss".into(),
             Fault::PowerLossOfAll => "power loss of all".into(),
             Fault::WriteError { .. } => "write error".into(),
@@ -175,6 +189,16 @@ impl Fault {
             Fault::SwappedDisk { node: 2, is_replaced: false },
             Fault::SwappedDisk { node: 0, is_replaced: true },
             Fault::TwoChanges { node: 1 },
+        ]
+    }
+
+    /// Returns each fault of the surroundings.
+    pub fn limps() -> Vec<Fault> {
+        vec![
+            Fault::Limp { node: 0, limp: Limp::LargePacketsDropped },
+            Fault::StalledLogs { node: 0 },
+            Fault::Limp { node: 1, limp: Limp::LinkCut },
+            Fault::Limp { node: 0, limp: Limp::SlowReads },
         ]
     }
 
@@ -232,7 +256,12 @@ impl Rng {
     pub fn fault(&mut self) -> Fault {
         let node = self.pick(&[0, 1, 2]);
         match self.below(50) {
-            0..=13 => Fault::Kill { node, away_ms: self.pick(&[0, 300, 2000]) },
+            0..=9 => Fault::Kill { node, away_ms: self.pick(&[0, 300, 2000]) },
+            10..=12 => Fault::Limp {
+                node,
+                limp: self.pick(&[Limp::LargePacketsDropped, Limp::LinkCut, Limp::SlowReads]),
+            },
+            13 => Fault::StalledLogs { node },
             14 | 15 => Fault::KillAll,
             16..=19 => Fault::Pause { node, seconds: self.pick(&[1, 5, 15]) },
             20..=24 => Fault::Cut {
@@ -311,6 +340,8 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed<'_>) -> (String, Instant
             sleep(seconds).await;
             assert!(links.carried() > 100, "the nodes did not use the slow links: {}", links.carried());
         }
+        Fault::Limp { node, limp } => limps::limp(testbed, node, limp).await,
+        Fault::StalledLogs { node } => limps::stall_logs(testbed, node).await,
         Fault::PowerLoss { node } => lose_power(testbed, &[node]),
         Fault::PowerLossOfAll => lose_power(testbed, &Vec::from_iter(0..NODES)),
         Fault::WriteError { node } => {

@@ -10,16 +10,18 @@
 //! - `RUSHKV_TORTURE_KINDS`: inject only these kinds of faults. The start of each name is enough: `power,fsync error`.
 //! - `RUSHKV_LEDGER`: the file to which each run appends a line of JSON.
 //!
-//! Needs root, ip, nft, nsenter, loop devices, ext4 and libfaketime.
+//! Needs root, ip, nft, nsenter, loop devices, ext4, libfaketime and a C compiler.
 
 mod bank;
 mod bit_flips;
 mod contenders;
 mod fault_scenarios;
 mod faults;
+mod limps;
 mod load;
 mod run_report;
 mod sessions;
+mod slow_calls;
 mod slow_link;
 mod testbed;
 
@@ -168,6 +170,11 @@ fn run_list(name: &str, faults: &[Fault]) {
 #[test]
 fn responses_are_correct_under_each_kind_of_fault() {
     run_list("k", &Fault::fixed_list());
+}
+
+#[test]
+fn calls_succeed_while_a_node_limps() {
+    run_list("l", &Fault::limps());
 }
 
 #[test]

@@ -8,6 +8,7 @@ use rushkv::proto::v1::{GetRequest, LocateKeyRequest, OverviewRequest, PutReques
 use tonic::Request;
 use tonic::transport::Channel;
 
+use super::slow_calls::SlowCalls;
 use rushkv_testkit::clock;
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX};
 use rushkv_testkit::faulty_disk::FaultyDisk;
@@ -33,8 +34,9 @@ pub struct Testbed<'a> {
     pub disks: Vec<FaultyDisk>,
     pub network: &'a Network,
     clocks: tempfile::TempDir,
+    pub slow_calls: SlowCalls,
     /// One key for each partition.
-    keys: Vec<String>,
+    pub keys: Vec<String>,
     /// Time of the last snapshot sent to each node.
     pub snapshots: [Option<Instant>; NODES],
 }
@@ -45,18 +47,19 @@ impl<'a> Testbed<'a> {
         let hosts = network.hosts().map(|host| (network.namespace(host), network.address(host))).collect();
         clock::clean_up();
         let clocks = tempfile::tempdir().unwrap();
+        let slow_calls = SlowCalls::new();
         let mut free = disks.iter();
         let cluster = Cluster::start_with(hosts, NODES, engine, |mut node| {
             node.data_dir = free.next().unwrap().path().join("data");
             let clock = clocks.path().join(&node.name);
             clock::set(&clock, 0);
-            let node =
-                clock::env(&clock).into_iter().fold(node, |node, (name, value)| node.env(name, &value));
+            let env = slow_calls.extend(clock::env(&clock), &node.name);
+            let node = env.into_iter().fold(node, |node, (name, value)| node.env(name, &value));
             node.env(DISK_RESERVE, &format!("{DISK_RESERVE_MIB}MiB")).with_http()
         });
         let cluster = cluster.await;
         let keys = cluster.keys_of_all_partitions().await;
-        Testbed { cluster, disks, network, clocks, keys, snapshots: [None; NODES] }
+        Testbed { cluster, disks, network, clocks, slow_calls, keys, snapshots: [None; NODES] }
     }
 
     /// Sets a node's clock to this many hours ahead of the real time.
