@@ -13,10 +13,12 @@ class Node:
     """A node with its data and its logs in the directory `home`. As a context manager, it serves during the block.
 
     Each setting is NAME=VALUE. `program` is the server, if it is not the one under test. Both can change between starts.
+    `prefix` returns the words that come before the command of a node.
     """
 
-    def __init__(self, home, *settings, name="test", port=None, program=None, host="127.0.0.1"):
+    def __init__(self, home, *settings, name="test", port=None, program=None, host="127.0.0.1", prefix=lambda _: []):
         self.home, self.settings, self.name, self.host = home, list(settings), name, host
+        self.prefix = prefix
         self.program = program or binary("rushkv")
         self.port, self.metrics_port = port or free_port(), free_port()
         self.address = f"127.0.0.1:{self.port}"
@@ -48,7 +50,12 @@ class Node:
         self.log_path = self.home / f"{self.name}-{len(self.log_paths()) + 1:02}.log"
         with open(self.log_path, "wb") as log:
             self.process = subprocess.Popen(
-                argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.home, start_new_session=True
+                [*self.prefix(self), *argv],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                cwd=self.home,
+                start_new_session=True,
             )
 
     def is_running(self):
