@@ -133,16 +133,17 @@ test-release: ## run all slow tests and all system tests, and continue where the
 	@CACHE=$(CACHE) CARGO=$(CARGO) tests/release
 
 # Without tests and features, clippy sees the code as it is released, without test hooks.
-# The documentation includes private items, so that the comment of a module can link to its parts.
+# The documentation includes private items, so that the comment of a module can link to its parts. With the small example, it
+# needs the same dependencies as the first run of clippy.
 lint: export RUSTDOCFLAGS = -D warnings -A rustdoc::private_intra_doc_links
 lint: ## check the formatting, run clippy and build the API documentation, without tolerating warnings
 	$(CARGO) fmt --all --check
 	CARGO=$(CARGO) packaging/release/check-hooks
 	$(CARGO) clippy --workspace --locked --all-targets --features fuzzing,s3 -- -D warnings
 	$(CARGO) clippy --workspace --locked --test system --features fuzzing,s3 -- -D warnings
-	$(CARGO) clippy --workspace --locked -- -D warnings
+	$(CARGO) clippy --package rushkv --package rushkv-tools --locked -- -D warnings
 	$(CARGO) clippy --package rushkv-client --locked -- -D warnings
-	$(CARGO) doc --workspace --locked --lib --features fuzzing,s3 --no-deps --document-private-items
+	$(CARGO) doc --workspace --locked --lib --example quickstart --features fuzzing,s3 --no-deps --document-private-items
 
 lint-python: ## check the code in Python with ruff
 	tests/with-python ruff check
