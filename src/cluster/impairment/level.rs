@@ -19,8 +19,25 @@ pub(super) fn of_delay(delay: Duration) -> u32 {
     times.checked_ilog2().map_or(0, |log| log / 2 + 1).min(CANT_WRITE - 1)
 }
 
-pub(in crate::cluster) fn is_much_worse(level: u32, other: u32) -> bool {
+pub(super) fn is_much_worse(level: u32, other: u32) -> bool {
     level.saturating_sub(other) >= MARGIN
+}
+
+/// How well a node would lead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rank {
+    pub level: u32,
+    /// Whether its links were bad until recently.
+    pub is_recovering: bool,
+}
+
+impl Rank {
+    /// Returns whether this node should leave the leadership to one of the candidates.
+    pub fn is_impaired_among(self, candidates: &[Rank]) -> bool {
+        let Some(best) = candidates.iter().map(|it| it.level).min() else { return false };
+        let is_sound = |it: &Rank| !it.is_recovering && !is_much_worse(it.level, best);
+        is_much_worse(self.level, best) || self.is_recovering && candidates.iter().any(is_sound)
+    }
 }
 
 #[cfg(test)]

@@ -20,8 +20,9 @@ use crate::proto::v1::Impairment;
 use crate::replicas::{ClusterView, Replicas};
 use crate::storage::ReadProbe;
 use crate::transport::Transport;
+use crate::types::NodeId;
 use history::History;
-use level::{CANT_WRITE, CUT, MARGIN};
+use level::{CANT_WRITE, Rank};
 use sensors::{Load, Reads, Writes};
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,11 +37,12 @@ struct Causes {
 }
 
 impl Causes {
-    fn level(&self, now: Instant) -> u32 {
+    fn rank(&self, now: Instant) -> Rank {
         let Causes { space, writes, reads, links } = self;
-        // Until it may lead again, a node whose links were repaired is still better than one whose link is cut now.
-        let of_links = if links.is_problem(0, now) { links.level() } else { links.level().min(CUT - MARGIN) };
-        space.level().max(writes.level()).max(reads.level()).max(of_links)
+        // A node whose links were repaired must not look worse than one that has a fault now.
+        let of_links = if links.is_problem(0, now) { links.level() } else { 0 };
+        let level = space.level().max(writes.level()).max(reads.level()).max(of_links);
+        Rank { level, is_recovering: links.level() > of_links }
     }
 }
 
@@ -73,7 +75,7 @@ pub(crate) async fn run(
         // Don't let the level wait for the probe of a peer that is down.
         let impairments = transport.impairments();
         let before = impairments.own();
-        impairments.set_own(Impairment { level: causes.level(now), ..before.clone() });
+        impairments.set_own(Impairment { level: causes.rank(now).level, ..before.clone() });
 
         let mut peers = transport.peer_numbers();
         // While it catches up, a node also knows former members. Other nodes would reject a longer report.
@@ -89,8 +91,10 @@ pub(crate) async fn run(
 
         reports.remove(&me);
         let best = reports.values().map(|report| report.level).min().unwrap_or(CANT_WRITE);
+        let Rank { level, is_recovering } = causes.rank(now);
         let mut own = Impairment {
-            level: causes.level(now),
+            level,
+            is_recovering,
             links,
             has_slow_writes: causes.writes.is_problem(best, now),
             has_slow_reads: causes.reads.is_problem(best, now),
@@ -100,7 +104,7 @@ pub(crate) async fn run(
         if causes.links.is_problem(0, now) {
             own.bad_links = bad.peers.iter().map(|peer| peer.0).collect();
         }
-        log_change(&before, &own);
+        log_change(&view, &before, &own);
         impairments.set_own(own);
     }
 }
@@ -110,12 +114,13 @@ pub(super) fn has_problem(report: &Impairment) -> bool {
     report.has_slow_writes || report.has_slow_reads || !report.bad_links.is_empty()
 }
 
-fn log_change(before: &Impairment, now: &Impairment) {
+fn log_change(view: &ClusterView, before: &Impairment, now: &Impairment) {
+    let names = || Vec::from_iter(now.bad_links.iter().map(|peer| view.member_name(NodeId(*peer)))).join(",");
     match (has_problem(before), has_problem(now)) {
         (false, true) => tracing::warn!(
             slow_writes = now.has_slow_writes,
             slow_reads = now.has_slow_reads,
-            bad_links = ?now.bad_links,
+            bad_links_to = names(),
             "node impaired: moving leadership to other nodes; run rushkvctl cluster health"
         ),
         (true, false) => tracing::info!("impairment ended: leadership returns after a minute or more"),
@@ -125,21 +130,24 @@ fn log_change(before: &Impairment, now: &Impairment) {
 
 #[cfg(test)]
 mod tests {
+    use super::level::CUT;
     use super::*;
 
     #[test]
-    fn a_repaired_link_is_better_than_a_cut_one_but_worse_than_a_good_one() {
+    fn a_node_is_recovering_for_a_minute_after_its_link_was_repaired() {
         let (mut causes, mut now) = (Causes::default(), Instant::now());
         let mut after = |seconds, seen| {
             for _ in 0..seconds {
                 now += Duration::from_secs(1);
                 causes.links.observe(seen, now);
             }
-            causes.level(now)
+            let Rank { level, is_recovering } = causes.rank(now);
+            (level, is_recovering)
         };
-        let (cut, repaired) = (after(11, CUT), after(10, 0));
-        assert!(level::is_much_worse(cut, repaired) && level::is_much_worse(repaired, 1));
-        assert_eq!(after(1, CUT), cut, "a relapse counts immediately");
-        assert_eq!(after(61, 0), 0);
+        assert_eq!(after(11, CUT), (CUT, false));
+        assert_eq!(after(10, 0), (0, true));
+        assert_eq!(after(1, CUT), (CUT, false), "a relapse counts immediately");
+        assert_eq!(after(60, 0), (0, true));
+        assert_eq!(after(1, 0), (0, false));
     }
 }

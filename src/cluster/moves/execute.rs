@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::Reconciler;
 use super::leader_transfer::Transfers;
 use super::plan::{MoveStep, Observed, Present, decide, desired_while_halted, replicas_to_close};
+use crate::cluster::impairment::level::Rank;
 use crate::dev_build;
 use crate::meta::{self, MemberState};
 use crate::peer::PeerRequest;
@@ -64,16 +65,18 @@ pub(crate) async fn run(reconciler: Weak<Reconciler>) {
         let replicas = reconciler.replicas.all();
 
         let impairments = reconciler.router.peers.impairments().all(local_member.number());
-        let levels = impairments.into_iter().map(|(node, report)| (node, report.level)).collect();
+        let ranks = (impairments.into_iter())
+            .map(|(node, it)| (node, Rank { level: it.level, is_recovering: it.is_recovering }))
+            .collect();
 
         let mut steps = Vec::new();
-        if let Some(step) = memory.next_step(&local_member.meta, state, &levels, false) {
+        if let Some(step) = memory.next_step(&local_member.meta, state, &ranks, false) {
             steps.push(step);
         }
         let groups: BTreeMap<GroupId, Replica> =
             replicas.iter().map(|(id, replica)| (id.group(), replica.clone())).collect();
         for replica in groups.values() {
-            if let Some(step) = memory.next_step(&replica.group, state, &levels, replica.totals.is_halted()) {
+            if let Some(step) = memory.next_step(&replica.group, state, &ranks, replica.totals.is_halted()) {
                 steps.push(step);
             }
         }
@@ -109,7 +112,7 @@ impl ReconcileState {
         &mut self,
         group: &Group,
         state: &meta::State,
-        impairments: &BTreeMap<NodeId, u32>,
+        impairments: &BTreeMap<NodeId, Rank>,
         is_halted: bool,
     ) -> Option<(GroupId, MoveStep, crate::types::LogId)> {
         let id = group.key().group;
@@ -182,7 +185,7 @@ fn observed(
     status: &Status,
     commit_index: u64,
     holders: &meta::Holders,
-    impairments: &BTreeMap<NodeId, u32>,
+    impairments: &BTreeMap<NodeId, Rank>,
 ) -> Observed {
     let responsive: BTreeSet<ReplicaId> = status
         .answered

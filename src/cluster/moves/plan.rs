@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::impairment::level::is_much_worse;
+use crate::cluster::impairment::level::Rank;
 use crate::kv;
 use crate::meta::{self, CreationState, Desired};
 use crate::placement::RoutingTable;
@@ -43,8 +43,8 @@ pub struct Observed {
     pub commit_index: u64,
     /// The members of this group according to group 0, sorted.
     pub reported_holders: Vec<ReplicaId>,
-    /// The levels of impairment of this node, and of those that have reported theirs recently.
-    pub impairments: BTreeMap<NodeId, u32>,
+    /// The impairment of this node, and of those that have reported theirs recently.
+    pub impairments: BTreeMap<NodeId, Rank>,
 }
 
 /// The next step for the leader of a group.
@@ -123,12 +123,11 @@ impl Observed {
 
 /// Returns the next step on the way from the observed members to the desired ones.
 pub fn decide(desired: &Desired, observed: &Observed) -> MoveStep {
-    // A node that is down has no level, so it does not make the others look impaired.
-    let level = |replica: &ReplicaId| observed.impairments.get(&replica.node()).copied();
-    let best = desired.leaders.iter().filter_map(level).min();
-    let is_impaired = |replica: &ReplicaId| {
-        level(replica).zip(best).is_some_and(|(level, best)| is_much_worse(level, best))
-    };
+    // A node that is down has no rank, so it does not make the others look impaired.
+    let rank = |replica: &ReplicaId| observed.impairments.get(&replica.node()).copied();
+    let candidates: Vec<Rank> = desired.leaders.iter().filter_map(rank).collect();
+    let is_impaired =
+        |replica: &ReplicaId| rank(replica).is_some_and(|rank| rank.is_impaired_among(&candidates));
     let leaders: Vec<ReplicaId> = desired.leaders.iter().copied().filter(|it| !is_impaired(it)).collect();
     // This goes first, because an impaired leader may be unable to commit any other step.
     if is_impaired(&observed.here)

@@ -149,6 +149,18 @@ def test_one_link_is_cut(cluster, load):
     with load(cluster):
         drop(cluster, between(one, two), between(two, one))
         expect_recovery(cluster, [one, two], "LINK_BAD")
+        # The ends could not elect a leader without the third node.
+        codes = [cluster.ctl("cluster", "restart-check", node.name, ok=None).returncode for node in cluster.nodes]
+        assert codes == [0, 0, 5]
+
+
+def test_a_node_whose_link_was_repaired_takes_over_from_a_new_fault(cluster):
+    one, two, three = cluster.nodes
+    drop(cluster, between(one, two), between(two, one))
+    poll("node3 leads", lambda: leaders(cluster) == {"node3"}, RECOVERY_MAX, 0.5)
+    run(["nft", "flush", "ruleset"])
+    (three.home / "reads").write_text("200")
+    poll("the others lead", lambda: leaders(cluster) <= {"node1", "node2"}, RECOVERY_MAX, 0.5)
 
 
 @pytest.mark.parametrize("calls", ["reads", "fsyncs"])

@@ -3015,6 +3015,9 @@ pub struct Impairment {
     /// The numbers of the peers to which another node has a much better link.
     #[prost(uint32, repeated, tag = "5")]
     pub bad_links: ::prost::alloc::vec::Vec<u32>,
+    /// Whether its links were bad until recently. Among nodes with similar levels, it then leads last.
+    #[prost(bool, tag = "6")]
+    pub is_recovering: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LinkLevel {

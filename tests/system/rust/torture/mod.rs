@@ -131,7 +131,14 @@ async fn seeds(network: &Network, engine: &'static str) {
             let may_be = !links_are_poor || !matches!(fault, Fault::SlowLinks { .. });
             may_be && kinds.split(',').any(|kind| fault.kind().starts_with(kind))
         };
-        let drawn = (0..DRAWS_MAX).map(|_| rng.fault()).filter(is_wanted);
+        // A node whose disk was full does not lead for a minute, so it could not take over from one that limps.
+        let mut was_disk_full = false;
+        let fits = |fault: &Fault| {
+            let fits = !was_disk_full || !matches!(fault, Fault::Limp { .. });
+            was_disk_full |= matches!(fault, Fault::LowDisk { .. } | Fault::NoSpace { .. });
+            fits
+        };
+        let drawn = (0..DRAWS_MAX).map(|_| rng.fault()).filter(is_wanted).filter(fits);
         let faults: Vec<Fault> = drawn.take(FAULTS).collect();
         assert_eq!(faults.len(), FAULTS, "RUSHKV_TORTURE_KINDS = {kinds:?}: too few faults match");
         torture(network, engine, seed, &faults, links_are_poor, rng).await;

@@ -6,7 +6,10 @@ use super::*;
 fn impaired_nodes_do_not_lead() {
     let led_by = |here: u32, levels: &[(u32, u32)]| Observed {
         here: r(here),
-        impairments: levels.iter().map(|(node, level)| (NodeId(*node), *level)).collect(),
+        impairments: levels
+            .iter()
+            .map(|(node, level)| (NodeId(*node), Rank { level: *level, is_recovering: false }))
+            .collect(),
         ..observed(&[1, 2, 3], &[])
     };
     let goal = desired(&[1, 2, 3], &[]);
@@ -28,4 +31,21 @@ fn impaired_nodes_do_not_lead() {
     let group0 = Desired { preferred_leader: None, ..goal.clone() };
     assert_eq!(decide(&group0, &led_by(1, &[(1, 8), (2, 0), (3, 0)])), to(2));
     assert_eq!(decide(&group0, &led_by(3, &[(1, 8), (2, 0), (3, 0)])), MoveStep::Nothing);
+}
+
+#[test]
+fn a_recovering_node_leads_only_if_the_others_are_recovering_or_impaired() {
+    let step = |here: u32, level_of_third| {
+        let rank = |level, is_recovering| Rank { level, is_recovering };
+        let ranks = [rank(0, true), rank(0, true), rank(level_of_third, false)];
+        let impairments = (1..).map(NodeId).zip(ranks).collect();
+        decide(
+            &desired(&[1, 2, 3], &[]),
+            &Observed { here: r(here), impairments, ..observed(&[1, 2, 3], &[]) },
+        )
+    };
+    assert_eq!(step(1, 1), MoveStep::TransferLeader(r(3)));
+    assert_eq!(step(3, 1), MoveStep::Nothing);
+    assert_eq!(step(3, 2), MoveStep::TransferLeader(r(1)));
+    assert_eq!(step(1, 2), MoveStep::Nothing);
 }
