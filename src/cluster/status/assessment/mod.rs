@@ -18,7 +18,7 @@ const READY_BEHIND_MAX: u64 = 100;
 pub fn overview(ClusterInfo { summary, nodes, partitions }: ClusterInfo) -> v1::OverviewResponse {
     let assess = |node: &v1::Node| {
         let assessment = v1::NodeAssessment {
-            must_keep_running: problems::blockers(node, &nodes, &partitions),
+            must_keep_running: problems::all_blockers(node, &nodes, &partitions, &summary.problems),
             is_down: is_down(node, &nodes, &partitions),
             lag: lag(&partitions, &node.name),
             can_hand_over: can_hand_over(node, &nodes, &partitions),
@@ -27,7 +27,10 @@ pub fn overview(ClusterInfo { summary, nodes, partitions }: ClusterInfo) -> v1::
     };
     v1::OverviewResponse {
         problems: problems::combined(summary.problems.clone()),
-        tolerated_failures: spare_nodes(&nodes, &partitions) as u32,
+        tolerated_failures: spare_nodes(
+            &problems::without_bad_links(&nodes, &summary.problems, ""),
+            &partitions,
+        ) as u32,
         assessments: nodes.iter().map(assess).collect(),
         info: Some(summary),
         nodes,

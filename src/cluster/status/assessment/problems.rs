@@ -82,10 +82,45 @@ fn absorb(row: &mut v1::Problem, related: &[v1::Problem]) {
     row.since_unix_ms = starts.filter(|since| *since > 0).min().unwrap_or(0);
 }
 
-/// Returns the reasons why the node must keep running. A node that is known to be down has none, because restarting it
+/// Returns the nodes, but one end of each bad link counts as unreachable: both ends can't be part of one majority. The links
+/// of the node `stopping` don't matter.
+pub(super) fn without_bad_links(
+    nodes: &[v1::Node],
+    problems: &[v1::Problem],
+    stopping: &str,
+) -> Vec<v1::Node> {
+    let links = problems.iter().filter(|it| it.reason == kinds::LINK_BAD.reason);
+    let links = links.filter(|it| it.nodes.iter().all(|end| end != stopping));
+    let ends: Vec<&String> = links.filter_map(|it| it.nodes.iter().min()).collect();
+    let assess = |node: &v1::Node| v1::Node {
+        is_reachable: node.is_reachable && !ends.contains(&&node.name),
+        ..node.clone()
+    };
+    nodes.iter().map(assess).collect()
+}
+
+/// Returns the reasons why the node must keep running: its [`blockers`], and those that follow from problems.
+pub(super) fn all_blockers(
+    node: &v1::Node,
+    nodes: &[v1::Node],
+    partitions: &[v1::Partition],
+    problems: &[v1::Problem],
+) -> Vec<String> {
+    let of_kind = |kind: Kind| problems.iter().filter(move |problem| problem.reason == kind.reason);
+    let mut all = blockers(node, nodes, partitions);
+    if all.is_empty() && of_kind(kinds::LINK_BAD).next().is_some() {
+        all = blockers(node, &without_bad_links(nodes, problems, &node.name), partitions);
+        if !all.is_empty() {
+            all.extend(of_kind(kinds::LINK_BAD).map(|problem| problem.message.clone()));
+        }
+    }
+    all
+}
+
+/// Returns the reasons why a majority needs the node. A node that is known to be down has none, because restarting it
 /// does not affect the cluster. For a node that is merely unreachable, any reasons are replaced by a single one: the
 /// node may still be running.
-pub(super) fn blockers(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) -> Vec<String> {
+fn blockers(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) -> Vec<String> {
     let mut blockers = Vec::new();
     if assessment::is_down(node, nodes, partitions) {
         return blockers;
@@ -200,6 +235,17 @@ mod tests {
         );
         assert_eq!(blockers(&all[0], &all[..1], &[partition(1)]).len(), 2, "the only node");
         assert_eq!(blockers(&all[1], &all, &[]).len(), 1, "the partitions are unknown");
+    }
+
+    #[test]
+    fn the_ends_of_a_bad_link_are_no_majority() {
+        let all = [node(1, true), node(2, true), node(3, true)];
+        let may_restart = |ends: &[&str]| {
+            let problems = [Problem::new(kinds::LINK_BAD, "").report(ends, 0)];
+            all.each_ref().map(|node| all_blockers(node, &all, &[partition(3)], &problems).is_empty())
+        };
+        assert_eq!(may_restart(&["node1", "node2"]), [true, true, false]);
+        assert_eq!(may_restart(&["node2"]), [false, true, false], "all of its links are bad");
     }
 
     #[test]
