@@ -90,6 +90,9 @@ impl Security {
                 unprotected("everyone who can connect can read and change all data", kinds::NOT_SECURED.fix)
             }
             Security::Secured(tls) => match (tls.problem(), tls.transition()) {
+                (Some(message), _) if tls.is_secret_refused() => {
+                    Some(Problem::new(kinds::SECRET_REFUSED, message))
+                }
                 (Some(message), _) => Some(Problem::new(kinds::TLS_NOT_UPDATED, message)),
                 (None, Some(_)) => unprotected(
                     "connections without TLS are still accepted",

@@ -18,6 +18,7 @@ use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -85,6 +86,7 @@ pub struct Tls {
     secret_changes: watch::Sender<()>,
     /// Why the last update of the certificates failed. `None` if it succeeded.
     problem: Mutex<Option<String>>,
+    is_secret_refused: AtomicBool,
     /// Limits the handshakes of clients on all ports.
     from_clients: HandshakeLimit,
     /// Limits the handshakes of peers that identify themselves as nodes, so that nodes don't have to wait for clients.
@@ -136,6 +138,7 @@ impl Tls {
             removals: watch::Sender::new(0),
             secret_changes: watch::Sender::new(()),
             problem: Mutex::new(problem),
+            is_secret_refused: AtomicBool::new(false),
             from_clients: HandshakeLimit::new((cores / 4).max(1)),
             from_nodes: HandshakeLimit::new(1),
         })))
@@ -151,6 +154,11 @@ impl Tls {
     pub fn problem(&self) -> Option<String> {
         let known = self.problem.lock().clone();
         known.or_else(|| self.expiry_notice())
+    }
+
+    /// Returns whether [`Tls::problem`] is about the secret file. After a restart, the node could then not reach the others.
+    pub fn is_secret_refused(&self) -> bool {
+        self.is_secret_refused.load(Ordering::Relaxed)
     }
 
     fn expiry_notice(&self) -> Option<String> {
@@ -206,8 +214,7 @@ impl Tls {
             Some(secrets) if secrets.iter().any(|secret| running.contains(secret)) => return Ok(secrets),
             Some(_) => {
                 "shares no secret with the running node, which keeps its own; a restart would use the file, and lock \
-                 out the nodes and clients that rely on the running secret; restore the old file, or restart the node \
-                 if the new one is right"
+                 out the nodes and clients that rely on the running secret"
             }
             None => "does not exist; copy it from another node",
         };
@@ -219,6 +226,7 @@ impl Tls {
     fn refresh(&self) {
         let old = self.current();
         let secrets = self.read_next_secrets(&old.inputs.secrets);
+        self.is_secret_refused.store(secrets.is_err(), Ordering::Relaxed);
         let certificate = configs::read_certificate(self.settings.certificate.as_ref());
         let mut problems: Vec<String> =
             [secrets.as_ref().err(), certificate.as_ref().err()].into_iter().flatten().cloned().collect();
@@ -252,6 +260,9 @@ impl Tls {
         let mut known = self.problem.lock();
         if let Some(why) = problem.as_ref().filter(|_| problem != *known) {
             tracing::warn!("the TLS certificates can't be updated, so the current ones stay in use: {why}");
+        }
+        if known.is_some() && problem.is_none() {
+            tracing::info!("the files for TLS can be used again");
         }
         *known = problem;
     }

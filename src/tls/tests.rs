@@ -156,14 +156,14 @@ fn changed_files_are_used_and_invalid_ones_are_a_problem() {
     }
     fs::remove_file(&file).unwrap();
     assert!(!is_replaced());
-    assert!(node.problem().unwrap().contains("copy it from another node"));
+    assert!(node.problem().unwrap().contains("copy it from another node") && node.is_secret_refused());
     secret::create(&file).unwrap();
     assert!(!is_replaced(), "the new secret is unrelated");
     let problem = node.problem().unwrap();
     assert!(problem.contains("shares no secret") && problem.contains("a restart would"), "{problem}");
     secret::replace(&file, &[Secret::generate().unwrap(), old]).unwrap();
     assert!(is_replaced());
-    assert_eq!(node.problem(), None);
+    assert_eq!((node.problem(), node.is_secret_refused()), (None, false));
 }
 
 #[tokio::test]

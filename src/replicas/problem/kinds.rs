@@ -315,6 +315,13 @@ pub const TLS_NOT_UPDATED: Kind = Kind {
     fix: "fix or replace this file",
 };
 
+pub const SECRET_REFUSED: Kind = Kind {
+    reason: "SECRET_REFUSED",
+    severity: Severity::Warning,
+    title: "The secret file of {nodes} is wrong or missing",
+    fix: "restore the file before {nodes} restarts; see docs/operations/rotate-secret.md",
+};
+
 pub const USERS_OUTDATED: Kind = Kind {
     reason: "USERS_OUTDATED",
     severity: Severity::Warning,

@@ -10,7 +10,7 @@ use rushkv_client::Client;
 use rushkv_protocol::proto::v1;
 
 /// Reason codes for problems with connection security.
-const PROBLEMS: [&str; 2] = ["NOT_SECURED", "TLS_NOT_UPDATED"];
+const PROBLEMS: [&str; 3] = ["NOT_SECURED", "SECRET_REFUSED", "TLS_NOT_UPDATED"];
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 

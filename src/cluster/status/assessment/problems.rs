@@ -114,6 +114,8 @@ pub(super) fn all_blockers(
             all.extend(of_kind(kinds::LINK_BAD).map(|problem| problem.message.clone()));
         }
     }
+    let of_secret = of_kind(kinds::SECRET_REFUSED).filter(|problem| problem.nodes.contains(&node.name));
+    all.extend(of_secret.map(|problem| problem.message.clone()));
     all
 }
 
@@ -246,6 +248,15 @@ mod tests {
         };
         assert_eq!(may_restart(&["node1", "node2"]), [true, true, false]);
         assert_eq!(may_restart(&["node2"]), [false, true, false], "all of its links are bad");
+    }
+
+    #[test]
+    fn a_node_must_not_restart_with_a_secret_file_that_it_has_refused() {
+        let all = [node(1, true), node(2, true), node(3, true)];
+        let problems = [Problem::new(kinds::SECRET_REFUSED, "why").report(&["node2"], 0)];
+        let found = all.each_ref().map(|node| all_blockers(node, &all, &[partition(3)], &problems).concat());
+        assert_eq!(found, ["", "why", ""]);
+        assert!(!is_healthy(&problems));
     }
 
     #[test]
