@@ -166,6 +166,15 @@ groups:
           description: "The 99th percentile of fsync is {{ $value | humanizeDuration }}, and every write waits for an fsync."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvslowfsync
 
+      - alert: RushKVNodeImpaired
+        expr: avg_over_time(rushkv_node_impaired[5m]) > 0.5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has a slow disk or a bad link"
+          description: "It works much worse than another node, so the others lead in its place."
+          runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvnodeimpaired
+
       # Client connections alone can't reach 90 %: the node refuses them earlier.
       - alert: RushKVFileDescriptorsLow
         expr: process_open_fds{job=~"rushkv.*"} / process_max_fds > 0.9

@@ -202,6 +202,21 @@ tests:
           - labels: 'ALERTS{alertname="RushKVPeerDisconnected", alertstate="firing", severity="warning", job="rushkv", instance="kv1"}'
             value: 1
 
+  - name: a node that stays impaired, and one that was for a moment
+    interval: 15s
+    input_series:
+      - {series: 'rushkv_node_impaired{job="rushkv", instance="kv1"}', values: '0x19 1x100'}
+      - {series: 'rushkv_node_impaired{job="rushkv", instance="kv2"}', values: '0x19 1x20 0x79'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 25m
+        exp_samples:
+          - labels: 'ALERTS{alertname="RushKVNodeImpaired", alertstate="firing", severity="warning", job="rushkv", instance="kv1"}'
+            value: 1
+
   - name: replicas that do not answer
     interval: 15s
     input_series:
