@@ -4,7 +4,7 @@
 enabled: true
 
 # The name of the StatefulSet, and the start of all other names, written NAME below. The default is the name of the release. As a
-# subchart, it is RELEASE-rushkv. Don't change it after the installation.
+# subchart, it is RELEASE-rushkv, or RELEASE-ALIAS in lower case. Don't change it after the installation.
 fullnameOverride: ""
 
 # Build the image from the Dockerfile, and push it to a registry that your cluster can reach.
@@ -12,7 +12,10 @@ image:
   repository: ""
   # In quotes. The default is the version of the chart.
   tag: ""
+  # Such as sha256:...
+  digest: ""
   pullPolicy: IfNotPresent
+  # The names of Secrets. The chart reads nothing from global.
   pullSecrets: []
 
 # The number of nodes. New nodes join automatically.
@@ -30,6 +33,7 @@ bootstrap: true
 storage:
   size: 10Gi
   className: ""
+  annotations: {}
 
 # A node uses half of the memory limit for itself. The rest is for the page cache.
 resources:
@@ -45,7 +49,9 @@ podAnnotations: {}
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
-# Any ids work. If the platform assigns them, as OpenShift does, set all three to null. The pods read their Secrets through fsGroup.
+# Leaves out runAsUser, runAsGroup and fsGroup, for a platform that sets them, such as OpenShift.
+platformAssignsIds: false
+# Any ids work. The pods read their Secrets through fsGroup.
 podSecurityContext:
   runAsUser: 10001
   runAsGroup: 10001
@@ -72,14 +78,21 @@ topologySpreadConstraints:
   - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, nodeTaintsPolicy: Honor}
 # A pod waits up to 110 s until the cluster can do without it, and a clean stop takes up to 50 s.
 terminationGracePeriodSeconds: 160
+# Further variables in the form of Kubernetes, for those that need valueFrom.
+extraEnv: []
 initContainers: []
 extraContainers: []
 extraVolumes: []
 extraVolumeMounts: []
 
+# Lets a drain of hosts stop only one node at a time.
+podDisruptionBudget:
+  enabled: true
+
 # The Service NAME, which leads to a node that is ready. For clients outside Kubernetes, add their name for it to RUSHKV__TLS__NAMES.
 service:
   type: ClusterIP
+  labels: {}
   annotations: {}
 
 # The DNS domain of Kubernetes, for the names in the certificates.

@@ -1,7 +1,12 @@
 {{/* The name of the nodes, and the start of all other names. As a subchart, it leaves the release's name to the application. */}}
 {{- define "rushkv.fullname" -}}
-{{- $default := ternary .Release.Name (printf "%s-%s" .Release.Name .Chart.Name) .Chart.IsRoot -}}
-{{ .Values.fullnameOverride | default $default }}
+{{- $default := ternary .Release.Name (printf "%s-%s" .Release.Name (lower .Chart.Name)) .Chart.IsRoot -}}
+{{- $name := .Values.fullnameOverride | default $default -}}
+{{- /* Kubernetes adds 11 characters to the name of a StatefulSet for a label. */ -}}
+{{- if not (regexMatch "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$" $name) }}
+  {{- fail (printf "the name %q must be a DNS label of at most 52 characters; set fullnameOverride" $name) }}
+{{- end -}}
+{{ $name }}
 {{- end }}
 
 {{/* The labels that select all pods of this cluster. The chart's name is its alias, so an application can have two clusters. */}}
@@ -65,11 +70,19 @@ annotations: {{ toJson . }}
 {{- define "rushkv.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
+{{- $security := .Values.podSecurityContext | default dict }}
+{{- if .Values.platformAssignsIds }}
+  {{- $security = omit $security "runAsUser" "runAsGroup" "fsGroup" }}
+{{- end }}
+{{- $pullSecrets := list }}
+{{- range .Values.image.pullSecrets }}
+  {{- $pullSecrets = append $pullSecrets (ternary (dict "name" .) . (kindIs "string" .)) }}
+{{- end }}
 {{- range $field, $value := dict
-  "imagePullSecrets" .Values.image.pullSecrets
+  "imagePullSecrets" $pullSecrets
   "nodeSelector" .Values.nodeSelector
   "priorityClassName" .Values.priorityClassName
-  "securityContext" .Values.podSecurityContext
+  "securityContext" $security
   "serviceAccountName" (include "rushkv.serviceAccount" .)
   "tolerations" .Values.tolerations
 }}
@@ -83,7 +96,8 @@ enableServiceLinks: false
 {{/* What all containers have in common. */}}
 {{- define "rushkv.container" -}}
 {{- $repository := required "set image.repository to the image that you have built from the Dockerfile" .Values.image.repository -}}
-image: {{ printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+{{- $image := printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion) -}}
+image: {{ list $image .Values.image.digest | compact | join "@" | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- with .Values.securityContext }}

@@ -5,6 +5,7 @@
 {{- range until (int .Values.replicas) }}
   {{- $peers = append $peers (printf "%s-%d.%s" $name . $domain) }}
 {{- end }}
+{{- $ownEnv := .Values.env | default dict }}
 {{- $env := mergeOverwrite (dict
   "RUSHKV__ADDR" "[::]:8080"
   "RUSHKV__ADVERTISE_ADDR" (printf "$(POD_NAME).%s:8080" $domain)
@@ -15,10 +16,10 @@
   "RUSHKV__METRICS__ADDR" "[::]:9180"
   "RUSHKV__SECURITY__SECRET_FILE" "/secrets/cluster/cluster.secret"
   "RUSHKV__ZONE" "$(POD_ZONE)"
-) .Values.env }}
+) $ownEnv }}
 {{- $names := list $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) $domain }}
 {{- $names = append $names (printf "$(POD_NAME).%s.%s" $domain .Values.clusterDomain) }}
-{{- $_ := set $env "RUSHKV__TLS__NAMES" (append $names .Values.env.RUSHKV__TLS__NAMES | compact | join ",") }}
+{{- $_ := set $env "RUSHKV__TLS__NAMES" (append $names $ownEnv.RUSHKV__TLS__NAMES | compact | join ",") }}
 # These settings matter only when a node starts. They are not in the pod template, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
@@ -79,6 +80,9 @@ spec:
             {{- range $variable, $value := $env }}
             - {name: {{ $variable }}, value: {{ $value | quote }}}
             {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
           ports:
             - {name: api, containerPort: 8080}
             - {name: metrics, containerPort: 9180}
@@ -128,13 +132,18 @@ spec:
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim
-      metadata: {name: data}
+      metadata:
+        name: data
+        {{- with .Values.storage.annotations }}
+        annotations: {{ toJson . }}
+        {{- end }}
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: {{ .Values.storage.size }}}}
         {{- with .Values.storage.className }}
         storageClassName: {{ . }}
         {{- end }}
+{{- if .Values.podDisruptionBudget.enabled }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -146,3 +155,4 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {{- include "rushkv.selector" (list . "node") | nindent 6 }}
+{{- end }}

@@ -8,6 +8,7 @@ metadata:
   labels: {{ include "rushkv.labels" (list . "node" dict) }}
 spec:
   clusterIP: None
+  ipFamilyPolicy: PreferDualStack
   publishNotReadyAddresses: true
   selector: {{- include "rushkv.selector" (list . "node") | nindent 4 }}
   ports:
@@ -20,7 +21,7 @@ kind: Service
 metadata:
   name: {{ $name }}
   namespace: {{ .Release.Namespace | quote }}
-  labels: {{ include "rushkv.labels" (list . "api" dict) }}
+  labels: {{ include "rushkv.labels" (list . "api" .Values.service.labels) }}
   {{- with .Values.service.annotations }}
   annotations: {{ toJson . }}
   {{- end }}

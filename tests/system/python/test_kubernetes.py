@@ -382,12 +382,14 @@ def test_a_subchart_with_the_settings_of_a_platform(subtests, api, scratch):
     (scratch / "app/Chart.yaml").write_text(json.dumps(chart))
     values = {
         "enabled": True,
-        "image": {"repository": "rushkv"},
+        "image": {"repository": "rushkv", "digest": "sha256:" + "0" * 64, "pullSecrets": ["one", {"name": "two"}]},
         "backup": {"url": "s3://bucket"},
         "commonLabels": {"team": "shop"},
         "podLabels": {"tier": "data", "app.kubernetes.io/component": "ignored"},
         "podAnnotations": {"note": "text"},
-        "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
+        "platformAssignsIds": True,
+        "extraEnv": [{"name": "HOST", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}],
+        "storage": {"annotations": {"note": "text"}},
         "priorityClassName": "high",
         "serviceAccount": {"create": True, "annotations": {"role": "backups"}},
         "extraContainers": [{"name": "agent", "image": "agent"}],
@@ -395,12 +397,16 @@ def test_a_subchart_with_the_settings_of_a_platform(subtests, api, scratch):
         "extraVolumeMounts": [{"name": "extra", "mountPath": "/extra"}],
         "networkPolicy": {"enabled": True, "clients": []},
     }
-    (scratch / "values.json").write_text(json.dumps({"rushkv": values}))
-    arguments = ["shop", scratch / "app", "--namespace=default", f"--values={scratch / 'values.json'}"]
+    (scratch / "app/values.yaml").write_text(json.dumps({"rushkv": values}))
+    arguments = ["shop", scratch / "app", "--namespace=default"]
 
     with subtests.test("rendering is repeatable, and the condition works"):
         assert run(["helm", "template", *arguments]).stdout == run(["helm", "template", *arguments]).stdout
         assert not run(["helm", "template", *arguments, "--set=rushkv.enabled=false"]).stdout.strip()
+
+    with subtests.test("a name that Kubernetes would reject is refused"):
+        refused = run(["helm", "template", *arguments, "--set=rushkv.fullnameOverride=my.kv"], ok=(1,))
+        assert "must be a DNS label" in refused.stderr
 
     run(["helm", "install", *arguments])
     kinds = "statefulsets,jobs,deployments,services,networkpolicies,serviceaccounts"
