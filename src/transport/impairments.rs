@@ -16,10 +16,18 @@ use crate::types::NodeId;
 const AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The impairment of this node, and the latest one that each peer has reported.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Impairments {
     own: Mutex<Impairment>,
     peers: Mutex<BTreeMap<NodeId, (Instant, Impairment)>>,
+}
+
+impl Default for Impairments {
+    fn default() -> Impairments {
+        // The node may have had bad links before its start.
+        let own = Impairment { is_recovering: true, ..Impairment::default() };
+        Impairments { own: Mutex::new(own), peers: Mutex::default() }
+    }
 }
 
 impl Impairments {

@@ -27,7 +27,7 @@ pub(super) fn is_much_worse(level: u32, other: u32) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rank {
     pub level: u32,
-    /// Whether its links were bad until recently.
+    /// Whether its links were bad recently, or have not been probed since its start.
     pub is_recovering: bool,
 }
 

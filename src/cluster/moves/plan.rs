@@ -135,10 +135,7 @@ pub fn decide(desired: &Desired, observed: &Observed) -> MoveStep {
     {
         return MoveStep::TransferLeader(*successor);
     }
-    let preferred_leader = match desired.preferred_leader {
-        Some(preferred) if is_impaired(&preferred) => leaders.first().copied(),
-        other => other,
-    };
+    let preferred_leader = desired.preferred_leader.filter(|preferred| !is_impaired(preferred));
     step_towards(&Desired { leaders, preferred_leader, ..desired.clone() }, observed)
 }
 

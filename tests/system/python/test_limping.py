@@ -119,8 +119,6 @@ def writers(cluster):
 def expect_recovery(cluster, impaired, reason):
     names = {node.name for node in impaired}
     poll("other nodes lead", lambda: not leaders(cluster) & {"", None, *names}, RECOVERY_MAX, 0.5)
-    # A partition may still move to the preferred one of the other nodes.
-    time.sleep(12)
     before = terms(cluster)
     time.sleep(STABLE_SECONDS)
     assert terms(cluster) == before
@@ -152,6 +150,17 @@ def test_one_link_is_cut(cluster, load):
         # The ends could not elect a leader without the third node.
         codes = [cluster.ctl("cluster", "restart-check", node.name, ok=None).returncode for node in cluster.nodes]
         assert codes == [0, 0, 5]
+
+
+def test_a_restart_brings_back_no_leadership_while_a_link_is_cut(cluster):
+    one, two, _ = cluster.nodes
+    drop(cluster, between(one, two), between(two, one))
+    poll("node3 leads", lambda: leaders(cluster) == {"node3"}, RECOVERY_MAX, 0.5)
+    time.sleep(10)
+    before = terms(cluster)
+    one.restart()
+    time.sleep(STABLE_SECONDS)
+    assert terms(cluster) == before
 
 
 def test_a_node_whose_link_was_repaired_takes_over_from_a_new_fault(cluster):

@@ -20,6 +20,7 @@ fn impaired_nodes_do_not_lead() {
     assert_eq!(step(1, &[(1, 2), (2, 0), (3, 1)]), to(2));
     assert_eq!(step(1, &[(1, 6), (2, 6), (3, 0)]), to(3));
     assert_eq!(step(3, &[(1, 6), (2, 6), (3, 0)]), MoveStep::Nothing, "the leadership does not return");
+    assert_eq!(step(3, &[(1, 6), (2, 0), (3, 0)]), MoveStep::Nothing, "any sound node may lead");
     assert_eq!(step(3, &[(1, 0), (2, 0), (3, 0)]), to(1), "it returns after the impairment");
 
     let without_two = Observed { matched: [(r(3), 100)].into(), ..led_by(1, &[(1, 10), (3, 3)]) };
