@@ -39,20 +39,19 @@ pub(super) fn disk_bytes(dir: &Path) -> io::Result<u64> {
     Ok(bytes)
 }
 
-/// Returns the paths of all files below `dir`.
-pub(super) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut paths = Vec::new();
+/// Returns all files below `dir`, with the bytes that they contain. The holes of sparse files don't count.
+pub(super) fn files(dir: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
+    let mut found = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        match ignore_missing(entry.file_type())? {
-            Some(kind) if kind.is_dir() => {
-                paths.extend(ignore_missing(files(&entry.path()))?.unwrap_or_default())
-            }
-            Some(kind) if kind.is_file() => paths.push(entry.path()),
-            _ => {}
+        let Some(metadata) = ignore_missing(entry.metadata())? else { continue };
+        if metadata.is_dir() {
+            found.extend(ignore_missing(files(&entry.path()))?.unwrap_or_default());
+        } else if metadata.is_file() {
+            found.push((entry.path(), metadata.len().min(metadata.blocks() * 512)));
         }
     }
-    Ok(paths)
+    Ok(found)
 }
 
 /// Turns a "not found" error into `None`.

@@ -52,14 +52,19 @@ impl ReadProbe {
         Ok(took)
     }
 
+    /// Chooses each block with the same probability, because most files of an engine are small and rarely read.
     fn choose_block(&mut self) -> io::Result<(PathBuf, u64)> {
-        let mut files = engine_dir::files(&self.dir)?;
-        if files.is_empty() {
-            return Err(io::ErrorKind::NotFound.into());
+        let blocks = |bytes: u64| bytes.div_ceil(BLOCK_BYTES as u64);
+        let files = engine_dir::files(&self.dir)?;
+        let total: u64 = files.iter().map(|(_, bytes)| blocks(*bytes)).sum();
+        let mut block = self.random.below(total.max(1));
+        for (path, bytes) in files {
+            match block.checked_sub(blocks(bytes)) {
+                Some(rest) => block = rest,
+                None => return Ok((path, block * BLOCK_BYTES as u64)),
+            }
         }
-        let path = files.swap_remove(self.random.below(files.len() as u64) as usize);
-        let blocks = path.metadata()?.len().div_ceil(BLOCK_BYTES as u64);
-        Ok((path, self.random.below(blocks.max(1)) * BLOCK_BYTES as u64))
+        Err(io::ErrorKind::NotFound.into())
     }
 }
 
@@ -79,8 +84,9 @@ mod tests {
         for (name, bytes) in [("empty", 0), ("short", 5), ("tables/1", 2 * BLOCK_BYTES + 1)] {
             fs::write(dir.path().join(name), vec![7; bytes]).unwrap();
         }
+        File::create(dir.path().join("sparse")).unwrap().set_len(1 << 26).unwrap();
         let blocks: BTreeSet<_> = (0..200).map(|_| probe.choose_block().unwrap()).collect();
-        assert_eq!(blocks.len(), 5, "{blocks:?}");
+        assert_eq!(blocks.len(), 4, "{blocks:?}");
         for block in blocks {
             probe.slow_block = Some(block);
             probe.measure().unwrap();
