@@ -62,6 +62,11 @@ impl Dialer {
         })
     }
 
+    /// See [`Resolver::suggest`].
+    pub(super) fn suggest(&self, address: &str, ip: std::net::IpAddr) {
+        self.resolver.suggest(address, ip);
+    }
+
     /// Returns a connector for `address`, and the guard that closes its connections.
     pub(super) fn connector(&self, address: Arc<str>) -> (Connector, CloseGuard) {
         let signal = Arc::new(CloseSignal::default());

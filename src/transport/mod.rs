@@ -82,7 +82,7 @@ pub use rushkv_protocol::rpc::{
     CLUSTER, Failed, Gate, GatedChannel, Kind, KnownRevision, Leader, Limit, NODE, REQUESTED_CLUSTER,
     attempt, judge, late, resolve,
 };
-pub use server::{Answers, Server};
+pub use server::{Answers, RemoteIp, Server};
 pub use users_revision::UsersRevision;
 
 /// How long to wait after replacing the connections to one peer, before replacing those to the next. This is usually
@@ -377,8 +377,11 @@ impl Transport {
     }
 
     /// Handles a connection from another node, which shows that the node is reachable again.
-    fn peer_connected(&self, node: NodeId) {
+    fn peer_connected(&self, node: NodeId, from: Option<RemoteIp>) {
         if let Some(peer) = self.peers().get(&node) {
+            if let Some(RemoteIp(ip)) = from {
+                self.dialer.suggest(&peer.address, ip);
+            }
             peer.links.iter().for_each(|link| link.peer_connected());
         }
     }

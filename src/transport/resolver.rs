@@ -2,11 +2,11 @@
 //!
 //! Each use of a name starts a lookup, unless one is running. A lookup outlasts the attempt to connect that has started
 //! it, so a later attempt gets its result. If it is late or fails, the last known addresses are used. They may be
-//! outdated, but the handshake checks which node responds there.
+//! outdated, but the handshake checks which node responds there. After a restart, the address from which a node connects is its last known one.
 
 use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -69,6 +69,16 @@ impl Resolver {
     /// Like [`Resolver::resolve`], but returns `None` instead of waiting for a late lookup.
     pub(super) async fn resolve_promptly(&self, address: &str) -> Option<Vec<SocketAddr>> {
         self.wait(address, &self.start_lookup(address).ok()?).await
+    }
+
+    /// Records where the node at `address` has connected from, unless another address is known.
+    pub(super) fn suggest(&self, address: &str, ip: IpAddr) {
+        let (Ok(parsed), Ok(_)) = (HostPort::parse(address, None), self.start_lookup(address)) else {
+            return;
+        };
+        if let Some(name) = self.names.lock().get_mut(address).filter(|name| name.known.is_empty()) {
+            name.known = vec![SocketAddr::new(ip.to_canonical(), parsed.port)];
+        }
     }
 
     /// Starts a lookup, unless one is running. A lookup that hangs therefore occupies only one thread.

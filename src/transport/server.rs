@@ -34,6 +34,10 @@ use crate::types::{GroupId, NodeId, ReplicaId};
 /// Maximum length of a refusal's text in bytes. The text is only used in log messages.
 const REFUSAL_BYTES_MAX: usize = 512;
 
+/// An extension of the request, with the address that the connection comes from.
+#[derive(Debug, Clone, Copy)]
+pub struct RemoteIp(pub std::net::IpAddr);
+
 /// The service `rushkv.v1.Transport`, for the node's gRPC port.
 #[derive(Debug)]
 pub struct Server {
@@ -60,6 +64,7 @@ impl v1::transport_server::Transport for Server {
         if transport.is_stopping() {
             return Err(stopping());
         }
+        let remote_ip = request.extensions().get::<RemoteIp>().copied();
         let mut requests = request.into_inner();
         let Ok(first) = tokio::time::timeout(transport.options.handshake_timeout, requests.message()).await
         else {
@@ -118,7 +123,7 @@ impl v1::transport_server::Transport for Server {
             transport.incoming.remove(&incoming);
             return Err(stopping());
         }
-        transport.peer_connected(from);
+        transport.peer_connected(from, remote_ip);
         Ok(Response::new(Answers { incoming, transport: transport.clone() }))
     }
 }

@@ -291,6 +291,9 @@ fn prepare(
         };
         request.map(body).map(|body| body.with_credential(origin.caller.credential(stopping)))
     };
+    if let Some(address) = origin.connection.address.filter(|_| method.pool == Pool::Transport) {
+        request.extensions_mut().insert(crate::transport::RemoteIp(address.ip()));
+    }
     request.extensions_mut().insert(clock);
     request.extensions_mut().insert(origin);
     request.map(Body::new)

@@ -109,7 +109,7 @@ pub const LINK_BAD: Kind = Kind {
     reason: "LINK_BAD",
     severity: Severity::Warning,
     title: "Bad network link at {nodes}",
-    fix: "check the firewalls, the MTU and the packet loss between these nodes, and whether they get processor time",
+    fix: "check the firewalls, DNS, the MTU and the packet loss between these nodes, and whether they get processor time",
 };
 
 pub const CLOCKS_DIFFER: Kind = Kind {

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from harness import REPO, SLACK, SecuredCluster, poll, run
+from harness import REPO, SLACK, SecuredCluster, cli, poll, run
 from harness.driver import DRIVERS, Driver, Failure
 from harness.namespaces import isolated
 
@@ -192,3 +192,19 @@ def test_a_node_that_is_down_impairs_no_other(cluster):
     down.start()
     poll("all nodes lead", lambda: len(leaders(cluster) - {"", None}) == 3, 40 * SLACK, 0.5)
     assert not any("impaired" in node.log() for node in others)
+
+
+def test_a_node_restarts_while_dns_hangs(cluster):
+    def restart(node):
+        node.restart()
+        cluster.wait_for("cluster", "health")
+
+    for node in cluster.nodes:
+        node.settings.append(f"advertise_addr={node.name}.test:{node.port}")
+        restart(node)
+    for node in cluster.nodes:
+        (node.home / "dns").write_text("3600000")
+    for node in cluster.nodes[:2]:
+        restart(node)
+        for number in range(12):
+            cli("-s", node.socket, "put", f"key{number}", "value")
