@@ -107,7 +107,16 @@ fn report_problems(problems: &[Problem]) -> ExitCode {
         count => format!("{count} problems"),
     };
     logging::write_plain(Level::ERROR, &format!("rushkv: invalid configuration: {count}"));
-    ExitCode::from(EXIT_CONFIG)
+    exit_code_for(&problems.iter().map(Problem::to_string).collect::<String>())
+}
+
+/// Returns the exit code after the configuration or the secret file could not be used. If that can pass without a change
+/// to them, the service manager has to try again. The errors of both are only text by now.
+fn exit_code_for(reason: &str) -> ExitCode {
+    use rustix::io::Errno;
+    let passing = [Errno::IO, Errno::STALE, Errno::TIMEDOUT, Errno::NOTCONN, Errno::NOMEM, Errno::NFILE];
+    let may_pass = passing.into_iter().any(|errno| reason.contains(&io::Error::from(errno).to_string()));
+    ExitCode::from(if may_pass { EXIT_FAILED } else { EXIT_CONFIG })
 }
 
 /// Reports whether a node with these settings can start. This also depends on the secret file.
@@ -170,7 +179,7 @@ fn start(sources: Sources, mut loaded: LoadedConfig) -> ExitCode {
         Err(reason) => {
             error!("{reason}");
             systemd::Notifier::from_env().status(&reason);
-            return ExitCode::from(EXIT_CONFIG);
+            return exit_code_for(&reason);
         }
     };
     let open_files = process::raise_open_files().unwrap_or_else(|error| {
@@ -242,12 +251,17 @@ async fn serve(
         Exit::Failed(reason)
     };
     // Install the signal handlers first, so that no signal terminates the process without a clean shutdown.
-    let requests = match process::Signals::new() {
+    let mut requests = match process::Signals::new() {
         Ok(requests) => requests,
         Err(error) => return failed(format!("can't install signal handlers: {error}")),
     };
     let config = loaded.config.clone();
-    let (ports, port) = match bind(&config).await {
+    // A name waits for DNS, which may hang.
+    let bound = tokio::select! {
+        bound = bind(&config) => bound,
+        () = async { while let process::Request::Reload = process::Requests::next(&mut requests).await {} } => return Exit::Stopped,
+    };
+    let (ports, port) = match bound {
         Ok(bound) => bound,
         Err(reason) => return failed(reason),
     };

@@ -7,6 +7,7 @@
 //! A client that connects to the name `peer.rushkv.internal` must be another node: both sides prove with a certificate
 //! that they have the cluster secret. Other clients are not asked for a certificate.
 
+mod certificate_reader;
 mod configs;
 mod handshake_limit;
 #[cfg(test)]
@@ -30,6 +31,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector, client, server};
 
+use certificate_reader::{CertificateReader, READ_TIMEOUT};
 use configs::{Configs, Inputs};
 use handshake_limit::HandshakeLimit;
 
@@ -87,6 +89,7 @@ pub struct Tls {
     /// Why the last update of the certificates failed. `None` if it succeeded.
     problem: Mutex<Option<String>>,
     is_secret_refused: AtomicBool,
+    certificate_reader: CertificateReader,
     /// Limits the handshakes of clients on all ports.
     from_clients: HandshakeLimit,
     /// Limits the handshakes of peers that identify themselves as nodes, so that nodes don't have to wait for clients.
@@ -121,13 +124,15 @@ impl Tls {
         let Some(secrets) = configs::read_secrets(&settings.secret_file)? else { return Ok(None) };
         // If the certificate in `tls.cert_file` can't be used, the node issues its own. This does not affect other
         // nodes.
-        let (certificate, problem) = match configs::read_certificate(settings.certificate.as_ref()) {
-            Ok(certificate) => (certificate, None),
-            Err(why) => {
-                tracing::warn!("the node issues its own certificate for clients: {why}");
-                (None, Some(why))
-            }
-        };
+        let certificate_reader = CertificateReader::default();
+        let (certificate, problem) =
+            match certificate_reader.read(settings.certificate.as_ref(), READ_TIMEOUT) {
+                Ok(certificate) => (certificate, None),
+                Err(why) => {
+                    tracing::warn!("the node issues its own certificate for clients: {why}");
+                    (None, Some(why))
+                }
+            };
         let configs = Configs::new(&settings.names, Inputs::new(secrets, certificate))?;
         let current = RwLock::new(Arc::new(configs));
         // The runtime has a worker thread for every two cores. Leave half of these threads to other tasks.
@@ -139,6 +144,7 @@ impl Tls {
             secret_changes: watch::Sender::new(()),
             problem: Mutex::new(problem),
             is_secret_refused: AtomicBool::new(false),
+            certificate_reader,
             from_clients: HandshakeLimit::new((cores / 4).max(1)),
             from_nodes: HandshakeLimit::new(1),
         })))
@@ -227,7 +233,7 @@ impl Tls {
         let old = self.current();
         let secrets = self.read_next_secrets(&old.inputs.secrets);
         self.is_secret_refused.store(secrets.is_err(), Ordering::Relaxed);
-        let certificate = configs::read_certificate(self.settings.certificate.as_ref());
+        let certificate = self.certificate_reader.read(self.settings.certificate.as_ref(), READ_TIMEOUT);
         let mut problems: Vec<String> =
             [secrets.as_ref().err(), certificate.as_ref().err()].into_iter().flatten().cloned().collect();
         let inputs = Inputs::new(

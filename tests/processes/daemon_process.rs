@@ -233,6 +233,17 @@ fn only_settings_that_can_never_work_exit_with_78() {
     }
 }
 
+/// Reading this file at its start fails with EIO.
+#[test]
+#[cfg(target_os = "linux")]
+fn an_io_error_is_no_invalid_configuration() {
+    for flag in ["--config=/proc/self/mem", "--set=security.secret_file=/proc/self/mem"] {
+        let mut daemon = Daemon::start(&["-data=data", flag]);
+        assert_eq!(daemon.wait().code(), Some(1), "{}", daemon.log());
+        assert!(daemon.log().contains("Input/output error"), "{}", daemon.log());
+    }
+}
+
 #[test]
 fn daemon_starts_again_after_a_kill() {
     let mut dir = TempDir::new().expect("temporary directory");
