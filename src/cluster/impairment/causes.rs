@@ -41,6 +41,8 @@ pub(super) struct Causes {
     links: Cause,
     /// The peers at the ends of the bad links.
     peers: Window<Vec<NodeId>>,
+    /// Whether a round since the start has reached other nodes, and found no cut link.
+    are_links_proven: bool,
 }
 
 #[derive(Debug, Default)]
@@ -69,7 +71,7 @@ impl Cause {
 impl Causes {
     /// Returns the new report, without the results of the probes.
     pub fn update(&mut self, round: Round, now: Instant) -> Impairment {
-        let Causes { space, writes, reads, links, peers } = self;
+        let Causes { space, writes, reads, links, peers, are_links_proven } = self;
         space.observe(if round.is_space_low { CANT_WRITE } else { 0 }, now);
         writes.observe(round.write.map(level::of_delay), round.took, now);
         reads.observe(round.read.map(level::of_delay), round.took, now);
@@ -84,10 +86,10 @@ impl Causes {
         let has_bad_links = links.is_problem(Some(0), now);
         let of_links = if has_bad_links { links.history.level() } else { 0 };
         // A restart must not bring back leaderships that a link has cost.
-        let is_unproven = is_cut && !links.window.is_full();
+        *are_links_proven |= !is_cut && round.best_peer.is_some();
         Impairment {
             level: space.level().max(writes.history.level()).max(reads.history.level()).max(of_links),
-            is_recovering: is_unproven || links.history.level() >= MARGIN,
+            is_recovering: !*are_links_proven || links.history.level() >= MARGIN,
             has_slow_writes: writes.is_problem(round.best_peer, now),
             has_slow_reads: reads.is_problem(round.best_peer, now),
             bad_links: if has_bad_links { named(peers) } else { Vec::new() },
@@ -137,7 +139,7 @@ mod tests {
     fn linked(level: u32, peers: &[u32]) -> Round {
         let bad_links =
             BadLinks { peers: peers.iter().copied().map(NodeId).collect(), level, is_cut: level == CUT };
-        Round { bad_links, ..Round::default() }
+        Round { bad_links, best_peer: Some(0), ..Round::default() }
     }
 
     #[test]
@@ -186,6 +188,13 @@ mod tests {
         assert_eq!(after(11, 0, &[]), (0, true, vec![]));
         assert_eq!(after(60, 0, &[]), (0, false, vec![]));
         assert_eq!(after(1, CUT, &[2]), (0, false, vec![]));
+    }
+
+    #[test]
+    fn a_young_node_keeps_leading_if_it_is_the_first_to_miss_a_peer() {
+        let report =
+            Node::new().after(2, |second| if second == 0 { linked(0, &[]) } else { linked(CUT, &[2]) });
+        assert_eq!((report.level, report.is_recovering), (0, false));
     }
 
     #[test]

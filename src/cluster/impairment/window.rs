@@ -25,10 +25,6 @@ impl<T: Clone> Window<T> {
     pub fn samples(&self) -> impl Iterator<Item = &T> {
         self.0.iter()
     }
-
-    pub fn is_full(&self) -> bool {
-        self.0.len() == SAMPLES
-    }
 }
 
 impl Window<u32> {
