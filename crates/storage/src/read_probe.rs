@@ -55,7 +55,9 @@ impl ReadProbe {
     /// Chooses each block with the same probability, because most files of an engine are small and rarely read.
     fn choose_block(&mut self) -> io::Result<(PathBuf, u64)> {
         let blocks = |bytes: u64| bytes.div_ceil(BLOCK_BYTES as u64);
-        let files = engine_dir::files(&self.dir)?;
+        let mut files = engine_dir::files(&self.dir)?;
+        // fjall reads its journals only at a start.
+        files.retain(|(path, _)| path.extension().is_none_or(|extension| extension != "jnl"));
         let total: u64 = files.iter().map(|(_, bytes)| blocks(*bytes)).sum();
         let mut block = self.random.below(total.max(1));
         for (path, bytes) in files {
@@ -81,7 +83,7 @@ mod tests {
         let mut probe = ReadProbe::new(dir.path().into(), 1);
         assert!(probe.measure().is_err());
         fs::create_dir(dir.path().join("tables")).unwrap();
-        for (name, bytes) in [("empty", 0), ("short", 5), ("tables/1", 2 * BLOCK_BYTES + 1)] {
+        for (name, bytes) in [("empty", 0), ("short", 5), ("0.jnl", 5), ("tables/1", 2 * BLOCK_BYTES + 1)] {
             fs::write(dir.path().join(name), vec![7; bytes]).unwrap();
         }
         File::create(dir.path().join("sparse")).unwrap().set_len(1 << 26).unwrap();
