@@ -142,7 +142,14 @@ impl ReconcileState {
         };
         match decide(&desired, &observed) {
             MoveStep::Nothing => None,
-            MoveStep::TransferLeader(to) if !transfers.is_due(to, now) => None,
+            MoveStep::TransferLeader(to) => {
+                let ranks = impairments.get(&observed.here.node()).zip(impairments.get(&to.node()));
+                let is_due = match ranks.is_some_and(|(own, other)| own.is_impaired_among(&[*other])) {
+                    true => transfers.is_urgently_due(to, now),
+                    false => transfers.is_due(to, now),
+                };
+                is_due.then_some((id, MoveStep::TransferLeader(to), expect))
+            }
             step => Some((id, step, expect)),
         }
     }

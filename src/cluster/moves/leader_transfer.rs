@@ -14,6 +14,9 @@ const PAUSE: Duration = Duration::from_secs(10);
 /// Maximum pause between transfers to a replica that can't serve requests.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 
+/// An impaired leader waits this many times less, because calls may fail until it has transferred.
+const URGENCY: u32 = 5;
+
 /// A replica that steps down within this time is assumed to be unable to serve requests. A suspect replica steps down
 /// within a second.
 const RETURNED_WITHIN: Duration = Duration::from_secs(5);
@@ -47,9 +50,18 @@ impl Transfers {
 
     /// Returns whether a transfer to this replica is due. If it is, also records the transfer.
     pub(crate) fn is_due(&mut self, to: ReplicaId, now: Instant) -> bool {
+        self.is_due_with(1, to, now)
+    }
+
+    /// Like [`Transfers::is_due`], for a leader that is impaired.
+    pub(crate) fn is_urgently_due(&mut self, to: ReplicaId, now: Instant) -> bool {
+        self.is_due_with(URGENCY, to, now)
+    }
+
+    fn is_due_with(&mut self, urgency: u32, to: ReplicaId, now: Instant) -> bool {
         let is_same = self.to == Some(to);
         let backoff = if is_same { self.backoff.clone() } else { Backoff::new(PAUSE, PAUSE_MAX) };
-        let is_due = now - self.last >= dev_build::pause(backoff.delay());
+        let is_due = now - self.last >= dev_build::pause(backoff.delay() / urgency);
         if is_due {
             *self = Transfers { last: now, handed_over: Some(now), to: Some(to), backoff };
         }
@@ -65,12 +77,14 @@ mod tests {
     const TO: ReplicaId = ReplicaId(7);
 
     #[test]
-    fn transfers_are_ten_seconds_apart() {
+    fn transfers_are_ten_seconds_apart_unless_they_are_urgent() {
         let began = Instant::now();
         let mut transfers = Transfers::new(began);
         assert!(!transfers.is_due(TO, began + 9 * SECOND) && transfers.is_due(TO, began + 10 * SECOND));
         assert!(!transfers.is_due(TO, began + 19 * SECOND), "a failed transfer is not repeated immediately");
         assert!(transfers.is_due(TO, began + 20 * SECOND));
+        assert!(!transfers.is_urgently_due(TO, began + 21 * SECOND));
+        assert!(transfers.is_urgently_due(TO, began + 22 * SECOND));
     }
 
     #[test]
