@@ -2,7 +2,7 @@
 //! the start nor the reload of the secret.
 
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -38,7 +38,7 @@ impl CertificateReader {
 }
 
 fn start(files: CertificateFiles) -> std::io::Result<Receiver<Certificate>> {
-    let (sender, receiver) = channel();
+    let (sender, receiver) = sync_channel(1);
     // The send fails only if the node has stopped.
     let read = move || drop(sender.send(configs::read_certificate(Some(&files))));
     std::thread::Builder::new().name("certificate".into()).spawn(read).map(|_| receiver)
