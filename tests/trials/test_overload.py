@@ -9,9 +9,12 @@ from harness import Cluster, binary
 MINUTES = float(os.environ.get("MINUTES", 10))
 ENGINE = os.environ.get("ENGINE", "fjall")
 
+# Removing the keys would only take time.
+KEEP = ["--keep", "--reuse"]
+
 # Each phase runs these arguments of `rushkv-cli bench` concurrently. A tag puts all keys into one partition.
 PHASES = {
-    "small calls": ["mixed --clients 1024"],
+    "small calls": ["mixed --clients 1024 --keys 10000"],
     "large values": ["put --clients 128 --value-size 500000 --keys 500"],
     "one hot key": ["get --clients 1024 --keys 1 --prefix {hot}"],
     "scans of one partition": ["scan --clients 256 --records 1000 --keys 20000 --value-size 2000 --prefix {scan}"],
@@ -31,7 +34,7 @@ def test_overload_impairs_no_node():
     with Cluster(3, f"storage.engine={ENGINE}") as cluster:
         for phase, workloads in PHASES.items():
             seconds = round(MINUTES * 60 / len(PHASES))
-            bench = [binary("rushkv-cli"), "--server", cluster.servers, "bench", "--keep", f"--duration={seconds}s"]
+            bench = [binary("rushkv-cli"), "--server", cluster.servers, "bench", f"--duration={seconds}s", *KEEP]
             loads = [subprocess.Popen([*bench, *words.split()], stdin=subprocess.DEVNULL) for words in workloads]
             started = time.monotonic()
             try:
