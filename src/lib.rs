@@ -15,6 +15,7 @@ pub use rushkv_storage::{self as storage, wal};
 mod dev_build;
 pub mod proto;
 pub mod supervisor;
+mod timed_read;
 
 // Independent building blocks.
 pub mod metrics;

@@ -1,7 +1,5 @@
 //! Reloads the configuration of a running node.
 
-use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tracing::{error, info, warn};
@@ -9,25 +7,21 @@ use tracing::{error, info, warn};
 use super::logging::LevelHandle;
 use crate::config::keys::Reload;
 use crate::config::{self, LoadedConfig, Sources};
-
-/// How long a reload waits for the files. Meanwhile, the node serves, but does not react to signals and failures.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
-
-const FILES_HANG: &str = "reading the files has not finished; check their file system";
+use crate::timed_read::{READ_TIMEOUT, TimedRead};
 
 /// The configuration that is in effect, and where it comes from.
 pub struct Reloader {
     sources: Sources,
     running: LoadedConfig,
     level: LevelHandle,
+    /// While a reload waits for the files, the node serves, but does not react to signals and failures.
     read_timeout: Duration,
-    /// The thread of a read that has timed out. No other one starts until it has ended, so that threads don't pile up.
-    overdue: Option<JoinHandle<()>>,
+    reads: TimedRead<Result<LoadedConfig, Vec<config::Problem>>>,
 }
 
 impl Reloader {
     pub fn new(sources: Sources, running: LoadedConfig, level: LevelHandle) -> Reloader {
-        Reloader { sources, running, level, read_timeout: READ_TIMEOUT, overdue: None }
+        Reloader { sources, running, level, read_timeout: READ_TIMEOUT, reads: TimedRead::default() }
     }
 
     /// Applies the settings that can change at runtime, and logs those that need a restart. If anything is invalid, the
@@ -49,28 +43,14 @@ impl Reloader {
     /// Reads the files on another thread, because their file system may hang. Returns the first problem, and logs the
     /// others.
     fn read(&mut self) -> Result<LoadedConfig, String> {
-        if self.overdue.as_ref().is_some_and(|thread| !thread.is_finished()) {
-            return Err(FILES_HANG.into());
-        }
+        self.reads.discard_overdue()?;
         let sources = self.sources.clone();
-        let (sender, receiver) = sync_channel(1);
-        // The send fails if the reload no longer waits.
-        let read = move || drop(sender.send(config::load(&sources)));
-        let thread = std::thread::Builder::new().name("rushkv-reload".into()).spawn(read);
-        let thread = thread.map_err(|error| format!("can't start a thread: {error}"))?;
-        match receiver.recv_timeout(self.read_timeout) {
-            Ok(Ok(loaded)) => Ok(loaded),
-            Ok(Err(problems)) => {
-                for problem in problems.iter().skip(1) {
-                    error!("{problem}");
-                }
-                Err(problems.first().map(ToString::to_string).unwrap_or_default())
+        self.reads.run(self.read_timeout, move || config::load(&sources))?.map_err(|problems| {
+            for problem in problems.iter().skip(1) {
+                error!("{problem}");
             }
-            Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {
-                self.overdue = Some(thread);
-                Err(FILES_HANG.into())
-            }
-        }
+            problems.first().map(ToString::to_string).unwrap_or_default()
+        })
     }
 
     fn apply(&mut self, new: &LoadedConfig) -> Result<String, String> {
@@ -121,6 +101,7 @@ mod tests {
     use super::*;
     use crate::config::Flags;
     use crate::daemon::logging;
+    use crate::timed_read::UNFINISHED;
 
     fn sources(dir: &Path) -> Sources {
         Sources {
@@ -175,12 +156,14 @@ mod tests {
         fs::remove_file(&file).unwrap();
         assert!(std::process::Command::new("mkfifo").arg(&file).status().unwrap().success());
         reloader.read_timeout = Duration::from_millis(10);
-        assert!(reloader.reload().ends_with(FILES_HANG));
+        assert!(reloader.reload().ends_with(UNFINISHED));
         reloader.read_timeout = Duration::from_secs(3600);
-        assert!(reloader.reload().ends_with(FILES_HANG), "the first read still hangs");
+        assert!(reloader.reload().ends_with(UNFINISHED), "the first read still hangs");
 
         fs::write(&file, "").unwrap();
-        reloader.overdue.take().unwrap().join().unwrap();
+        while reloader.reads.discard_overdue().is_err() {
+            std::thread::yield_now();
+        }
         fs::remove_file(&file).unwrap();
         assert!(reloader.reload().starts_with("reload failed"), "the file is absent");
         fs::write(&file, "log.level = 'debug'").unwrap();

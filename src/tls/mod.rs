@@ -7,7 +7,6 @@
 //! A client that connects to the name `peer.rushkv.internal` must be another node: both sides prove with a certificate
 //! that they have the cluster secret. Other clients are not asked for a certificate.
 
-mod certificate_reader;
 mod configs;
 mod handshake_limit;
 #[cfg(test)]
@@ -26,21 +25,19 @@ use parking_lot::{Mutex, RwLock};
 use rushkv_protocol::secret::{PEER_NAME, Secret};
 use rustls::pki_types::ServerName;
 use rustls::server::Acceptor;
+use rustls::sign::CertifiedKey;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector, client, server};
 
-use certificate_reader::{CertificateReader, READ_TIMEOUT};
+use crate::timed_read::{READ_TIMEOUT, TimedRead};
 use configs::{Configs, Inputs};
 use handshake_limit::HandshakeLimit;
 
 /// How often to check whether the certificates must be replaced, because a file has changed or a day has passed. The
 /// interval is short, because operators wait for it while they replace a secret.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Reading the files is reported as a problem once it has taken this long.
-const REFRESH_OVERDUE: Duration = Duration::from_secs(10);
 
 /// The certificate in `tls.cert_file` is reported as a problem this long before it expires. By then, it should have
 /// been renewed.
@@ -89,7 +86,8 @@ pub struct Tls {
     /// Why the last update of the certificates failed. `None` if it succeeded.
     problem: Mutex<Option<String>>,
     is_secret_refused: AtomicBool,
-    certificate_reader: CertificateReader,
+    secret_reads: TimedRead<Result<Option<Vec<Secret>>, String>>,
+    certificate_reads: TimedRead<Certificate>,
     /// Limits the handshakes of clients on all ports.
     from_clients: HandshakeLimit,
     /// Limits the handshakes of peers that identify themselves as nodes, so that nodes don't have to wait for clients.
@@ -124,15 +122,14 @@ impl Tls {
         let Some(secrets) = configs::read_secrets(&settings.secret_file)? else { return Ok(None) };
         // If the certificate in `tls.cert_file` can't be used, the node issues its own. This does not affect other
         // nodes.
-        let certificate_reader = CertificateReader::default();
-        let (certificate, problem) =
-            match certificate_reader.read(settings.certificate.as_ref(), READ_TIMEOUT) {
-                Ok(certificate) => (certificate, None),
-                Err(why) => {
-                    tracing::warn!("the node issues its own certificate for clients: {why}");
-                    (None, Some(why))
-                }
-            };
+        let certificate_reads = TimedRead::default();
+        let (certificate, problem) = match read_certificate(&settings, &certificate_reads, READ_TIMEOUT) {
+            Ok(certificate) => (certificate, None),
+            Err(why) => {
+                tracing::warn!("the node issues its own certificate for clients: {why}");
+                (None, Some(why))
+            }
+        };
         let configs = Configs::new(&settings.names, Inputs::new(secrets, certificate))?;
         let current = RwLock::new(Arc::new(configs));
         // The runtime has a worker thread for every two cores. Leave half of these threads to other tasks.
@@ -144,7 +141,8 @@ impl Tls {
             secret_changes: watch::Sender::new(()),
             problem: Mutex::new(problem),
             is_secret_refused: AtomicBool::new(false),
-            certificate_reader,
+            secret_reads: TimedRead::default(),
+            certificate_reads,
             from_clients: HandshakeLimit::new((cores / 4).max(1)),
             from_nodes: HandshakeLimit::new(1),
         })))
@@ -215,8 +213,12 @@ impl Tls {
 
     /// Reads the secret file again. Each step of a rotation keeps a secret, so a file that keeps none was probably
     /// generated again by mistake. Using it would lock out all clients.
-    fn read_next_secrets(&self, running: &[Secret]) -> Result<Vec<Secret>, String> {
-        let why = match configs::read_secrets(&self.settings.secret_file)? {
+    fn read_next_secrets(&self, running: &[Secret], timeout: Duration) -> Result<Vec<Secret>, String> {
+        let refused =
+            |why: &str| format!("security.secret_file = \"{}\": {why}", self.settings.secret_file.display());
+        let file = self.settings.secret_file.clone();
+        let read = self.secret_reads.run(timeout, move || configs::read_secrets(&file));
+        let why = match read.map_err(|why| refused(&format!("{why}; a restart would wait for it")))?? {
             Some(secrets) if secrets.iter().any(|secret| running.contains(secret)) => return Ok(secrets),
             Some(_) => {
                 "shares no secret with the running node, which keeps its own; a restart would use the file, and lock \
@@ -224,16 +226,16 @@ impl Tls {
             }
             None => "does not exist; copy it from another node",
         };
-        Err(format!("security.secret_file = \"{}\": {why}", self.settings.secret_file.display()))
+        Err(refused(why))
     }
 
     /// Replaces the certificates if a file or the host name has changed, or if they were issued on another day. If a
-    /// file can't be used, its last usable version stays in effect. Blocks the thread.
-    fn refresh(&self) {
+    /// file can't be used, its last usable version stays in effect. Blocks for up to `timeout` per file.
+    fn refresh(&self, timeout: Duration) {
         let old = self.current();
-        let secrets = self.read_next_secrets(&old.inputs.secrets);
+        let secrets = self.read_next_secrets(&old.inputs.secrets, timeout);
         self.is_secret_refused.store(secrets.is_err(), Ordering::Relaxed);
-        let certificate = self.certificate_reader.read(self.settings.certificate.as_ref(), READ_TIMEOUT);
+        let certificate = read_certificate(&self.settings, &self.certificate_reads, timeout);
         let mut problems: Vec<String> =
             [secrets.as_ref().err(), certificate.as_ref().err()].into_iter().flatten().cloned().collect();
         let inputs = Inputs::new(
@@ -271,19 +273,6 @@ impl Tls {
             tracing::info!("the files for TLS can be used again");
         }
         *known = problem;
-    }
-
-    /// Runs [`Tls::refresh`] on another thread. If that takes longer than `overdue`, it is a problem until it ends.
-    async fn refresh_in_background(self: &Arc<Tls>, overdue: Duration) {
-        let tls = self.clone();
-        // Ignore the result: the call only fails if it panics, which ends the process, or if the runtime stops.
-        let mut refresh = tokio::task::spawn_blocking(move || tls.refresh());
-        if tokio::time::timeout(overdue, &mut refresh).await.is_err() {
-            let why =
-                "reading security.secret_file or tls.cert_file has not finished; check their file system";
-            self.set_problem(Some(why.into()));
-            let _ = refresh.await;
-        }
     }
 
     /// Performs the handshake on an incoming connection. The caller must set a deadline.
@@ -340,6 +329,17 @@ impl Tls {
     }
 }
 
+type Certificate = Result<Option<Arc<CertifiedKey>>, String>;
+
+/// Reads `tls.cert_file` and its key. A node can do without them, so even its start does not wait for long.
+fn read_certificate(settings: &Settings, reads: &TimedRead<Certificate>, timeout: Duration) -> Certificate {
+    let Some(files) = settings.certificate.clone() else { return Ok(None) };
+    let setting = format!("tls.cert_file = \"{}\"", files.certificate.display());
+    reads
+        .run(timeout, move || configs::read_certificate(Some(&files)))
+        .map_err(|why| format!("{setting}: {why}"))?
+}
+
 /// Returns whether a connection starts with a TLS handshake. Reads nothing from it.
 async fn uses_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
@@ -367,7 +367,9 @@ fn explain(error: io::Error) -> io::Error {
 /// Keeps the certificates up to date until the task is aborted.
 pub async fn run(tls: Arc<Tls>) {
     loop {
-        tls.refresh_in_background(REFRESH_OVERDUE).await;
+        let tls = tls.clone();
+        // Ignore the result: the call only fails if it panics, which ends the process, or if the runtime stops.
+        let _ = tokio::task::spawn_blocking(move || tls.refresh(READ_TIMEOUT)).await;
         tokio::time::sleep(REFRESH_INTERVAL).await;
     }
 }

@@ -41,7 +41,7 @@ pub(crate) fn node_tls(dir: &Path, transition: Option<Transition>) -> Arc<Tls> {
 
 /// Makes the node read its files immediately.
 pub(crate) fn refresh(node: &Tls) {
-    node.refresh();
+    node.refresh(super::READ_TIMEOUT);
 }
 
 /// Connects a client that trusts the CA of the node's cluster. `name` is the server name that it expects.

@@ -91,7 +91,7 @@ async fn nodes_and_clients_stay_connected_while_a_secret_is_replaced() {
     // In each step, the secret file is replaced on one node at a time.
     for (secrets, has_removal) in [(vec![new.clone(), old], false), (vec![new], true)] {
         secret::replace(&file(&dir), &secrets).unwrap();
-        first.refresh();
+        first.refresh(super::READ_TIMEOUT);
         assert_eq!(removals.has_changed().unwrap(), has_removal);
         assert!(connects(&first, &second).await && connects(&second, &first).await);
         // This client trusts the CA from the second node's secret file, which has not been replaced in this step yet.
@@ -99,7 +99,7 @@ async fn nodes_and_clients_stay_connected_while_a_secret_is_replaced() {
         let handshake = tokio::join!(first.accept(server), connect_client(&second, "localhost", client));
         assert!(handshake.1.is_ok());
         fs::copy(file(&dir), file(&other)).unwrap();
-        second.refresh();
+        second.refresh(super::READ_TIMEOUT);
         assert!(connects(&first, &second).await && connects(&second, &first).await);
         assert_eq!(first.ca_hashes(), second.ca_hashes());
     }
@@ -143,7 +143,7 @@ fn changed_files_are_used_and_invalid_ones_are_a_problem() {
     let file = dir.path().join("cluster.secret");
     let is_replaced = || {
         let before = node.current();
-        node.refresh();
+        node.refresh(super::READ_TIMEOUT);
         !Arc::ptr_eq(&before, &node.current())
     };
     let old = secret::read(&file).unwrap().unwrap().remove(0);
@@ -175,21 +175,11 @@ async fn a_file_that_hangs_is_a_problem_but_stops_no_handshake() {
     // Opening a named pipe blocks until it has a writer.
     fs::remove_file(&file).unwrap();
     assert!(std::process::Command::new("mkfifo").args(["-m", "600"]).arg(&file).status().unwrap().success());
-    let refresh = tokio::spawn({
-        let node = node.clone();
-        async move { node.refresh_in_background(Duration::ZERO).await }
-    });
-    let reported = async {
-        while node.problem().is_none() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    let is_reported = tokio::time::timeout(Duration::from_secs(30), reported).await.is_ok();
-    let is_serving = connects(&node, &node).await;
-    // End the read first, or a failed test would wait for it for ever.
+    node.refresh(Duration::ZERO);
+    assert!(node.problem().unwrap().contains("a restart would wait") && node.is_secret_refused());
+    assert!(connects(&node, &node).await);
     fs::write(&file, content).unwrap();
-    refresh.await.unwrap();
-    assert!(is_reported && is_serving, "reported: {is_reported}, serving: {is_serving}");
+    node.refresh(Duration::from_secs(30));
     assert_eq!(node.problem(), None);
 }
 
@@ -236,18 +226,18 @@ fn a_certificate_for_clients_can_come_from_files() {
     let new_key = fs::read(&files.key).unwrap();
     // Replacing two files is not atomic.
     fs::write(&files.key, old_key).unwrap();
-    node.refresh();
+    node.refresh(super::READ_TIMEOUT);
     assert!(node.problem().unwrap().contains("specify the key of this certificate"));
     assert_eq!(chain(), before);
     fs::write(&files.key, new_key).unwrap();
-    node.refresh();
+    node.refresh(super::READ_TIMEOUT);
     assert_eq!(node.problem(), None);
     assert_ne!(chain(), before);
 
     assert_eq!(node.certificate_expiry().unwrap().as_secs(), (now + 180 * DAY).as_secs());
     for (issued_at, notice) in [(now - 170 * DAY, "expires in 9 days"), (now - 181 * DAY, "has expired")] {
         write_certificate(&files, &settings.secret_file, "two.example", issued_at);
-        node.refresh();
+        node.refresh(super::READ_TIMEOUT);
         assert!(node.problem().unwrap().contains(notice), "{:?}", node.problem());
     }
 }
