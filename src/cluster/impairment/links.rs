@@ -53,6 +53,13 @@ pub(super) fn judge(me: NodeId, peers: &[NodeId], reports: &BTreeMap<NodeId, Imp
         }
     }
     bad.is_cut = bad.level == CUT;
+    // Reports are small. If they arrive although no probe does anywhere, there is nothing to compare with. Overload can
+    // look the same, so these links don't count as cut.
+    let running = || reports.keys().copied();
+    let has_no_link = |one| running().all(|other| one == other || level_between(one, other) >= Some(CUT));
+    if reports.len() > 1 && running().all(has_no_link) {
+        return BadLinks { peers: running().filter(|peer| *peer != me).collect(), level: CUT, is_cut: false };
+    }
     if bad.peers.len() * 2 > peers.len() {
         bad.level += MARGIN;
     }
@@ -114,7 +121,8 @@ mod tests {
     fn nobody_is_impaired_unless_another_node_does_better() {
         assert_eq!(levels(3, &[1], &[]), [0, 0]);
         assert_eq!(levels(5, &[1, 2], &[]), [0, 0, 0]);
-        assert_eq!(levels(2, &[], &[(1, 2, CUT)]), [0, 0]);
+        assert_eq!(levels(2, &[2], &[]), [0]);
+        assert_eq!(levels(2, &[], &[(1, 2, 4)]), [0, 0]);
         assert_eq!(levels(3, &[], &[(1, 2, 4), (2, 3, 3), (3, 1, 4)]), [0, 0, 0], "all are overloaded");
         assert_eq!(levels(3, &[], &[(1, 3, 2), (2, 3, 2)]), [0, 0, 0], "one is in another region");
     }
@@ -122,5 +130,12 @@ mod tests {
     #[test]
     fn no_report_raises_a_level_above_that_of_cut_links() {
         assert_eq!(levels(3, &[], &[(2, 1, u32::MAX), (3, 1, u32::MAX)]), [CUT + MARGIN, 0, 0]);
+    }
+
+    #[test]
+    fn if_no_link_carries_a_probe_all_running_nodes_are_equally_impaired() {
+        assert_eq!(levels(2, &[], &[(1, 2, CUT)]), [CUT, CUT]);
+        assert_eq!(levels(3, &[3], &[(1, 2, CUT)]), [CUT, CUT]);
+        assert_eq!(levels(3, &[], &[(1, 2, CUT), (2, 3, CUT), (3, 1, CUT)]), [CUT; 3]);
     }
 }

@@ -152,6 +152,13 @@ def test_one_link_is_cut(cluster, load):
         assert codes == [0, 0, 5]
 
 
+def test_health_names_the_link_of_the_last_two_nodes(cluster):
+    one, two, down = cluster.nodes
+    down.kill()
+    drop(cluster, f"{between(one, two)} {LARGE}")
+    poll("health names it", lambda: "node1 and node2" in problems(cluster).get("LINK_BAD", ""), RECOVERY_MAX, 1)
+
+
 def test_a_restart_brings_back_no_leadership_while_a_link_is_cut(cluster):
     one, two, _ = cluster.nodes
     drop(cluster, between(one, two), between(two, one))
