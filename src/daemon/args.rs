@@ -106,7 +106,8 @@ peers, it creates a cluster of its own.
 Signals: SIGTERM and SIGINT finish in-flight requests and stop the node; a second signal stops it
 immediately. SIGHUP reloads the configuration.
 
-Exit codes: 0 stopped by a signal, 1 failure, 2 invalid usage, 78 invalid configuration.";
+Exit codes: 0 stopped by a signal, 1 failure, 2 invalid usage, 78 the configuration is invalid, or
+does not fit the data directory or the cluster.";
 
 /// RushKV server: one node of a distributed key-value store.
 ///

@@ -4,6 +4,7 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpSocket};
 
@@ -21,10 +22,20 @@ pub struct Port {
 /// Maximum number of connections waiting to be accepted.
 const BACKLOG: u32 = 1024;
 
+const DNS_NOTICE_AFTER: Duration = Duration::from_secs(2);
+
 /// Binds one of the addresses that `addr` resolves to. `key` is the configuration key that `addr` comes from. IPv4 is
 /// preferred, as in Go, because the original clients resolve "localhost" to an IPv4 address.
 pub async fn bind(key: &'static str, addr: &HostPort) -> Result<Port, String> {
-    let mut candidates = resolve(&addr.host, addr.port).await.map_err(|error| {
+    let mut resolving = std::pin::pin!(resolve(&addr.host, addr.port));
+    let resolved = match tokio::time::timeout(DNS_NOTICE_AFTER, &mut resolving).await {
+        Ok(resolved) => resolved,
+        Err(_) => {
+            tracing::warn!(setting = key, %addr, "the start waits for DNS; to avoid that, listen on an IP address");
+            resolving.await
+        }
+    };
+    let mut candidates = resolved.map_err(|error| {
         format!(
             "{key} = \"{addr}\": can't resolve the host name {}: {error}; use another name or an IP address",
             addr.host
