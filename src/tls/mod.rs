@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use rushkv_protocol::secret::{PEER_NAME, Secret};
+use rushkv_protocol::token::is_same_header;
 use rustls::pki_types::ServerName;
 use rustls::server::Acceptor;
 use rustls::sign::CertifiedKey;
@@ -187,6 +188,16 @@ impl Tls {
     /// Returns the SHA-256 hash of each trusted CA's public key. The first CA issues this node's certificates.
     pub fn ca_hashes(&self) -> Vec<[u8; 32]> {
         self.current().ca_hashes.clone()
+    }
+
+    /// Returns the [proof](Secret::proof) of a claim with the newest secret.
+    pub fn prove(&self, claim: &[u8]) -> Vec<u8> {
+        self.current().inputs.secrets.first().map(|secret| secret.proof(claim).into()).unwrap_or_default()
+    }
+
+    /// Returns whether a node that has passed the handshake has the newest secret, too.
+    pub fn has_newest_secret(&self, claim: &[u8], proof: &[u8]) -> bool {
+        self.current().inputs.secrets.len() == 1 || is_same_header(&self.prove(claim), proof)
     }
 
     /// Returns a receiver that is notified whenever a secret is removed. All connections must then be replaced, because

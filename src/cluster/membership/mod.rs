@@ -7,6 +7,7 @@ pub mod bootstrap;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod group0;
+mod newest_secret;
 pub mod outdated;
 mod peer_calls;
 mod rejoin;

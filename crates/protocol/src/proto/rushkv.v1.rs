@@ -7073,6 +7073,9 @@ pub struct PeerState {
     /// As in Handshake.
     #[prost(bytes = "bytes", tag = "20")]
     pub greeting: ::prost::bytes::Bytes,
+    /// Shows that the node with this disk id and address has the newest secret of its file. Empty without TLS.
+    #[prost(bytes = "bytes", tag = "21")]
+    pub secret_proof: ::prost::bytes::Bytes,
 }
 /// A node behind an entry of the setting peers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

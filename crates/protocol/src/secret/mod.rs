@@ -40,6 +40,14 @@ impl Secret {
     pub fn generate() -> io::Result<Secret> {
         random().map(Secret)
     }
+
+    /// Returns a value that only someone with this secret can compute for `claim`. It reveals nothing of the secret.
+    pub fn proof(&self, claim: &[u8]) -> [u8; 32] {
+        let mut proof = [0; 32];
+        let keys = hkdf::Hkdf::<sha2::Sha256>::new(Some(b"rushkv proof"), &self.0);
+        keys.expand(claim, &mut proof).expect("HKDF can return 32 bytes");
+        proof
+    }
 }
 
 impl fmt::Debug for Secret {

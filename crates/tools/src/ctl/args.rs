@@ -398,6 +398,9 @@ pub enum Secret {
     Rotate {
         /// The file with the secret of the cluster
         file: PathBuf,
+        /// Remove the old secret although some nodes are down or lack the new one, which cuts them off
+        #[arg(long)]
+        force: bool,
     },
     /// Print a cluster's certificate authority (CA), which clients use to verify the nodes
     Ca {

@@ -58,10 +58,10 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 }
 
 /// Performs the next step of a secret rotation: adds a new secret, or removes the old one.
-pub(super) async fn rotate(file: &Path, client: &Client, printer: &mut Printer) -> Outcome {
+pub(super) async fn rotate(file: &Path, force: bool, client: &Client, printer: &mut Printer) -> Outcome {
     require_file(file)?;
     let secrets = read(file)?;
-    check_nodes(file, &secrets, &client.nodes().await?)?;
+    let cut_off = check_nodes(file, &secrets, &client.nodes().await?, force)?;
     let name = file.display().to_string();
     let (step, next, message) = match &secrets[..] {
         [only] => {
@@ -79,31 +79,54 @@ pub(super) async fn rotate(file: &Path, client: &Client, printer: &mut Printer) 
         [] => unreachable!("a secret file contains at least one secret"),
     };
     secret::replace(file, &next).map_err(|invalid| fault(file, &invalid))?;
+    for node in &cut_off {
+        printer.message(&format!(
+            "warning: {node} can't connect without the new secret; unless it is yours, run rushkvctl cluster leave {node}"
+        ));
+    }
     match printer.format() {
-        Format::Json => printer.json(&json!({ "file": name, "step": step }))?,
+        Format::Json => printer.json(&json!({ "file": name, "step": step, "cut_off_nodes": cut_off }))?,
         Format::Table | Format::Plain => printer.line(&message)?,
     }
     Ok(0)
 }
 
 /// Checks that all nodes use the current content of the file. Otherwise, some nodes could reject connections from
-/// others after the next step.
-fn check_nodes(file: &Path, secrets: &[Secret], nodes: &[v1::Node]) -> Result<(), Fault> {
+/// others after the next step. Returns the nodes that `force` has excused.
+fn check_nodes(
+    file: &Path,
+    secrets: &[Secret],
+    nodes: &[v1::Node],
+    force: bool,
+) -> Result<Vec<String>, Fault> {
+    let file = file.display();
+    let is_last_step = secrets.len() > 1;
+    if force && !is_last_step {
+        return Err(Fault::Usage(format!("--force only removes an old secret, and {file} has none")));
+    }
     let hash = |secret| Bytes::copy_from_slice(&Authority::new(secret).key_hash());
     let expected: Vec<Bytes> = secrets.iter().map(hash).collect();
     let is_current =
         |node: &v1::Node| node.security.as_ref().is_some_and(|security| security.ca_hashes == expected);
-    let message = if let Some(down) = nodes.iter().find(|node| !node.is_reachable) {
-        format!("{} can't be reached; start it, or remove it from the cluster", down.name)
-    } else if let Some(outdated) = nodes.iter().find(|node| !is_current(node)) {
-        format!(
-            "{} does not use the current content of {}; copy the file to this node, and try again after a few seconds",
-            outdated.name,
-            file.display()
-        )
-    } else {
-        return Ok(());
+    let outdated: Vec<&v1::Node> =
+        nodes.iter().filter(|node| !node.is_reachable || !is_current(node)).collect();
+    // If no node has the new secret, all of them would refuse the next file.
+    let can_force = is_last_step && outdated.len() < nodes.len();
+    let Some(first) = outdated.iter().min_by_key(|node| node.is_reachable).filter(|_| !(force && can_force))
+    else {
+        return Ok(outdated.iter().map(|node| node.name.clone()).collect());
     };
+    let name = &first.name;
+    let mut message = match first.is_reachable {
+        false => format!("{name} can't be reached; start it, or remove it from the cluster"),
+        true => format!(
+            "{name} does not use the current content of {file}; if this node is yours, copy the file to it, and try again \
+             after a few seconds"
+        ),
+    };
+    if can_force {
+        message += "; to cut off all such nodes instead, add --force";
+    }
     Err(Error::new(Reason::ClusterRefused, message).into())
 }
 
@@ -115,4 +138,28 @@ fn read(file: &Path) -> Result<Vec<Secret>, Fault> {
 
 fn fault(file: &Path, invalid: &Invalid) -> Fault {
     Fault::Local(format!("{} {invalid}", file.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_step_can_be_forced_and_only_if_a_node_has_the_new_secret() {
+        let both = [Secret::generate().unwrap(), Secret::generate().unwrap()];
+        let node = |name: &str, secrets: &[Secret]| {
+            let ca_hashes =
+                secrets.iter().map(|secret| Authority::new(secret).key_hash().to_vec().into()).collect();
+            let security = Some(v1::NodeSecurity { ca_hashes, ..Default::default() });
+            v1::Node { name: name.into(), is_reachable: true, security, ..Default::default() }
+        };
+        let nodes = [node("own", &both), node("stolen", &both[1..])];
+        let check = |secrets, nodes, force| {
+            check_nodes(Path::new("file"), secrets, nodes, force).map_err(|fault| fault.to_string())
+        };
+        assert!(check(&both, &nodes, false).unwrap_err().contains("add --force"));
+        assert_eq!(check(&both, &nodes, true).unwrap(), ["stolen"]);
+        assert!(!check(&both, &nodes[1..], true).unwrap_err().contains("--force"));
+        assert!(check(&both[1..], &nodes[1..], true).unwrap_err().contains("has none"));
+    }
 }

@@ -117,6 +117,7 @@ impl Membership {
             protocol_max: PROTOCOL_MAX,
             process_id: self.process_id.clone(),
             greeting: self.replicas.lineage.greeting(None),
+            secret_proof: self.secret_proof(),
             written: self.replicas.all().iter().any(|(_, replica)| replica.totals.is_written()),
             disk_free_bytes: self.replicas.disk.free_bytes(),
             disk_reserve_bytes: self.replicas.disk.reserve_bytes,

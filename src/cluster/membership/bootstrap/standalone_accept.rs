@@ -161,7 +161,8 @@ impl Membership {
                 (Err(error), _) => error,
                 (Ok(cluster), Ok(peer_state)) => match decide(&cluster.state, invitation, &peer_state)? {
                     DissolveStep::NoCluster(node) => no_cluster(&node),
-                    DissolveStep::Member(_) | DissolveStep::Joining => return Ok(peer_state),
+                    DissolveStep::Member(_) => return Ok(peer_state),
+                    DissolveStep::Joining => return self.require_newest_secret(peer_state),
                     DissolveStep::Dissolve if peer_state.written => {
                         let name = peer_state.node.unwrap_or_default().name;
                         return refuse(Reason::ClusterRefused, in_use_message(&name));
@@ -194,7 +195,7 @@ impl Membership {
     pub(crate) async fn reach(&self, node: &v1::Member, deadline: Deadline) -> Result<v1::PeerState> {
         let why = match self.hello_until(&node.address, deadline).await {
             Ok(there) if there.node.as_ref().is_some_and(|it| it.disk_id == node.disk_id) => {
-                return Ok(there);
+                return self.require_newest_secret(there);
             }
             Ok(_) => "another node responds there".to_string(),
             Err(error) => error.message,
