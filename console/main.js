@@ -24,9 +24,9 @@ function signIn() {
   const state = keep("sign in", () => ({ token: "", error: sessionStorage.getItem(TOKEN) && session.error }));
   const onsubmit = submit(state, async () => {
     // This also finds the token in the URL that rushkvctl prints.
-    const token = /rushkv-token-\w+/.exec(state.token);
-    if (!token) throw new Error("A token starts with rushkv-token-");
-    setToken(token[0]);
+    const token = /^(?:rushkv:\/\/(?=.*@))?([\w.~+/=-]+)(?:@|$)/.exec(state.token.trim());
+    if (!token) throw new Error("Paste only the token, or the URL that contains it");
+    setToken(token[1]);
   });
   if (location.protocol !== "https:") {
     return [h("h1", "Sign in"), notice("warn", "A token must not be sent without TLS. Open the node's main port with https://")];

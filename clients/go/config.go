@@ -27,6 +27,9 @@ type Config struct {
 	URL string
 	// Token identifies the user, instead of the token in the URL. It is only sent with TLS, or through a socket.
 	Token string
+	// TokenFile contains the token, unless Token is set. The client reads it again whenever a node rejects the token, so
+	// you can replace it with another one of the same user while the program runs.
+	TokenFile string
 	// CAFile is a PEM file with the certificate authorities to trust, instead of the one in the URL. It turns TLS on.
 	CAFile string
 	// Timeout limits each call whose context has no deadline, including its retries. The default is 5 seconds.
@@ -35,33 +38,45 @@ type Config struct {
 
 // Format prints the settings without the token, so that you can log them.
 func (c Config) Format(f fmt.State, _ rune) {
-	text := fmt.Sprintf("{URL:%s Token:%s CAFile:%s Timeout:%v}", c.URL, c.Token, c.CAFile, c.Timeout)
-	fmt.Fprint(f, address.Redact(text))
+	if c.Token != "" {
+		c.Token = "***"
+	}
+	const layout = "{URL:%s Token:%s TokenFile:%s CAFile:%s Timeout:%v}"
+	fmt.Fprint(f, address.Redact(fmt.Sprintf(layout, address.HideUser(c.URL), c.Token, c.TokenFile, c.CAFile, c.Timeout)))
+}
+
+// MarshalText returns the same text as Format. So structured logs, JSON and XML don't contain the token either.
+func (c Config) MarshalText() ([]byte, error) {
+	return fmt.Append(nil, c), nil
 }
 
 // withEnvironment reads the variables as rushkv-cli does, so that both reach the same cluster.
-func (c Config) withEnvironment() (Config, error) {
+func (c Config) withEnvironment() Config {
 	c.URL = os.Getenv("RUSHKV_URL")
-	if path := os.Getenv("RUSHKV_TOKEN_FILE"); path != "" && c.Token == "" && !strings.Contains(c.URL, "@") {
-		token, err := os.ReadFile(path)
-		if err != nil {
-			return c, fmt.Errorf("can't read the file in RUSHKV_TOKEN_FILE: %w", err)
-		}
-		c.Token = string(token)
+	if !strings.Contains(c.URL, "@") {
+		c.TokenFile = cmp.Or(c.TokenFile, os.Getenv("RUSHKV_TOKEN_FILE"))
 	}
 	if c.URL == "" {
 		c.URL = cmp.Or(os.Getenv("RUSHKV_SERVER"), "localhost:8080")
 		c.CAFile = cmp.Or(c.CAFile, os.Getenv("RUSHKV_CA_FILE"))
 	}
-	return c, nil
+	return c
+}
+
+func (c Config) credential(tokenOfURL string) (*transport.Credential, error) {
+	switch {
+	case c.Token != "":
+		token := strings.TrimSpace(c.Token)
+		return transport.FixedToken(token), address.CheckToken(token)
+	case c.TokenFile != "":
+		return transport.TokenFromFile(c.TokenFile)
+	}
+	return transport.FixedToken(tokenOfURL), nil
 }
 
 func (c Config) resolve() (transport.Config, error) {
-	var err error
 	if c.URL == "" {
-		if c, err = c.withEnvironment(); err != nil {
-			return transport.Config{}, err
-		}
+		c = c.withEnvironment()
 	}
 	if c.Timeout != 0 && c.Timeout < time.Millisecond {
 		return transport.Config{}, fmt.Errorf("the timeout is %v; use at least 1ms, such as 10*time.Second", c.Timeout)
@@ -70,12 +85,9 @@ func (c Config) resolve() (transport.Config, error) {
 	if err != nil {
 		return transport.Config{}, err
 	}
-	resolved := transport.Config{Addresses: cluster.Addresses, Token: cluster.Token, Timeout: cmp.Or(c.Timeout, defaultTimeout)}
-	if c.Token != "" {
-		resolved.Token = strings.TrimSpace(c.Token)
-		if err := address.CheckToken(resolved.Token); err != nil {
-			return transport.Config{}, err
-		}
+	resolved := transport.Config{Addresses: cluster.Addresses, Timeout: cmp.Or(c.Timeout, defaultTimeout)}
+	if resolved.Credential, err = c.credential(cluster.Token); err != nil {
+		return transport.Config{}, err
 	}
 
 	usesTCP := slices.ContainsFunc(cluster.Addresses, func(a string) bool { return !address.IsSocket(a) })
@@ -86,7 +98,7 @@ func (c Config) resolve() (transport.Config, error) {
 		resolved.Authorities = trust.ByKeyHash(cluster.CAHash)
 	case cluster.UsesTLS:
 		resolved.Authorities = &trust.Authorities{}
-	case resolved.Token != "" && usesTCP:
+	case resolved.Credential.HasToken() && usesTCP:
 		err = errors.New("a token can't be sent without TLS; use the URL or the CA file of the cluster")
 	}
 	return resolved, err

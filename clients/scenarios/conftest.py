@@ -10,8 +10,8 @@ def start_driver():
     """Return a function that starts a client of any library."""
     drivers = []
 
-    def start(library, url):
-        drivers.append(Driver(library, url))
+    def start(library, url, **variables):
+        drivers.append(Driver(library, url, **variables))
         return drivers[-1]
 
     yield start

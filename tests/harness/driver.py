@@ -26,10 +26,10 @@ class Failure(Exception):
 class Driver:
     """One client in a process of its own. Any thread can use it."""
 
-    def __init__(self, library, url):
+    def __init__(self, library, url, **variables):
         if not os.path.exists(DRIVERS[library][0]):
             raise Failed(f"{DRIVERS[library][0]} does not exist; run make test-clients QUICK=1")
-        env = {**os.environ, "RUSHKV_URL": url}
+        env = {**os.environ, "RUSHKV_URL": url, **variables}
         self.process = subprocess.Popen(
             DRIVERS[library], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env
         )

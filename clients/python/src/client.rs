@@ -47,10 +47,19 @@ impl Client {
 #[pymethods]
 impl Client {
     #[new]
-    fn new(url: &str, ca_file: Option<&str>, token: Option<&str>, timeout: u64) -> PyResult<Client> {
+    fn new(
+        url: &str,
+        ca_file: Option<&str>,
+        token: Option<&str>,
+        token_file: Option<&str>,
+        timeout: u64,
+    ) -> PyResult<Client> {
         let mut builder = kv::Client::builder().endpoint(url);
         if let Some(path) = ca_file {
             builder = builder.ca_file(path);
+        }
+        if let Some(path) = token_file {
+            builder = builder.token_file(path);
         }
         if let Some(token) = token {
             builder = builder.token(token);

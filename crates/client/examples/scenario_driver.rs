@@ -29,7 +29,12 @@ type Handles = Mutex<HashMap<i64, Arc<Handle>>>;
 
 #[tokio::main]
 async fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
-    let (client, handles) = (Client::connect(&std::env::var("RUSHKV_URL")?)?, Arc::<Handles>::default());
+    let mut builder = Client::builder().endpoint(&std::env::var("RUSHKV_URL")?);
+    if let Some(file) = std::env::var_os("RUSHKV_TOKEN_FILE") {
+        builder = builder.token_file(file);
+    }
+    let client = builder.build()?;
+    let handles = Arc::<Handles>::default();
     for line in std::io::stdin().lines() {
         let (request, client, handles) =
             (Request(serde_json::from_str(&line?)?), client.clone(), handles.clone());

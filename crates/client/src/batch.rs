@@ -96,7 +96,9 @@ async fn write_part(
         };
         let mut repeated = Vec::new();
         for ((at, hash), outcome) in pending.into_iter().zip(hashes).zip(response.outcomes) {
-            let outcome = match write_outcome(outcome, &ops[part[at]], &endpoint) {
+            let outcome = match write_outcome(outcome, &ops[part[at]], &endpoint)
+                .map_err(|error| client.inner.pool.credential().review(error))
+            {
                 Ok(outcome) => {
                     revisions.advance(hash, outcome.revision);
                     Ok(outcome)
@@ -185,7 +187,9 @@ async fn get_part(
             let result = match result.result {
                 Some(Wire::Record(record)) => Ok(Some(record.into())),
                 Some(Wire::NotFound(_)) => Ok(None),
-                Some(Wire::Error(error)) => Err(operation_error(error, &endpoint)),
+                Some(Wire::Error(error)) => {
+                    Err(client.inner.pool.credential().review(operation_error(error, &endpoint)))
+                }
                 Some(Wire::NotRead(_)) => Err(not_read()),
                 None => Err(invalid_response(&endpoint, "a result is empty")),
             };

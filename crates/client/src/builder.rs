@@ -47,6 +47,8 @@ pub struct Builder {
     /// `None` for connections without TLS.
     pub(crate) trust: Option<Trust>,
     pub(crate) token: Option<Token>,
+    /// Where the token can be read again.
+    pub(crate) token_file: Option<PathBuf>,
     /// The id of the cluster, and the addresses that another client has learned from it.
     pub(crate) known_nodes: Option<(String, Vec<String>)>,
     /// The first invalid setting, which [`build`](Builder::build) reports.
@@ -64,6 +66,7 @@ impl Default for Builder {
             pipelined: true,
             trust: None,
             token: None,
+            token_file: None,
             known_nodes: None,
             invalid: None,
         }
@@ -108,6 +111,7 @@ impl Builder {
     fn add_url(mut self, url: ClusterUrl) -> Builder {
         self.endpoints.extend(url.addresses.iter().map(ToString::to_string));
         self.trust = url.ca_hash.map(Trust::KeyHash).or(self.trust).or(Some(Trust::System));
+        self.token_file.take_if(|_| url.token.is_some());
         self.token = url.token.or(self.token);
         self
     }
@@ -135,6 +139,7 @@ impl Builder {
     /// The client sends it with every call, but only over TLS or through a Unix socket.
     #[must_use]
     pub fn token(mut self, token: &str) -> Builder {
+        self.token_file = None;
         match token.trim().parse::<Token>() {
             Ok(token) => self.token = Some(token),
             Err(invalid) => return self.reject(&invalid),
@@ -142,7 +147,23 @@ impl Builder {
         self
     }
 
-    fn reject(mut self, invalid: &dyn std::error::Error) -> Builder {
+    /// Reads the token from a file: now, and again whenever a node rejects it.
+    ///
+    /// So you can replace the token with another one of the same user while the program runs. Calls, locks and watches
+    /// continue if the file changes before the old token ends, or up to two seconds later.
+    #[must_use]
+    pub fn token_file(mut self, path: impl Into<PathBuf>) -> Builder {
+        let path = path.into();
+        match crate::credential::read_token(&path) {
+            Ok(token) => self.token = Some(token),
+            Err(why) => return self.reject(&why),
+        }
+        // The program may change its directory, and a pipe can be read only once.
+        self.token_file = std::path::absolute(path).ok().filter(|path| path.is_file());
+        self
+    }
+
+    fn reject(mut self, invalid: &dyn std::fmt::Display) -> Builder {
         self.invalid.get_or_insert_with(|| Error::new(Reason::InvalidArgument, invalid.to_string()));
         self
     }

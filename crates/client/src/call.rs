@@ -304,7 +304,10 @@ fn update_health<R>(endpoint: &Arc<Endpoint>, started: Instant, result: &Result<
         }
         // A very short deadline can expire even though the server is healthy.
         Err(_) => endpoint.check(),
-        Ok(_) => endpoint.mark_healthy(),
+        Ok(_) => {
+            endpoint.mark_healthy();
+            endpoint.credential.note_success();
+        }
     }
 }
 
@@ -477,10 +480,10 @@ pub(super) fn limit_attempt(until: Instant, deadline: Instant) -> Instant {
     if until < deadline { until.min(Instant::now() + ATTEMPT_MAX) } else { until }
 }
 
-/// Adds the name of the endpoint to an error.
+/// Adds the name of the endpoint to an error, and looks for a new token if the error asks for one.
 pub(super) fn with_endpoint(endpoint: &Endpoint, mut error: Error) -> Error {
     error.message = format!("{}: {}", endpoint.name, error.message);
-    error.with("endpoint", &endpoint.name)
+    endpoint.credential.review(error).with("endpoint", &endpoint.name)
 }
 
 /// Returns the backoff for the pauses between the attempts of a call.

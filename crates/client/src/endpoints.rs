@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint as ConnectOptions};
 
+use crate::credential::Credential;
 use crate::{Builder, cluster_client};
 
 /// The host to use for an endpoint that consists only of a port, such as `:8080`.
@@ -71,8 +72,7 @@ pub(super) struct Endpoint {
     /// The address to connect to, if the host name has several.
     ip: Option<IpAddr>,
     connect_timeout: Duration,
-    /// The header that contains the token. `None` if there is no token.
-    authorization: Option<MetadataValue<Ascii>>,
+    pub(super) credential: Arc<Credential>,
     /// `None` for connections without TLS.
     tls: Option<Tls>,
     connect_options: ConnectOptions,
@@ -89,9 +89,9 @@ pub(super) struct Endpoint {
 impl Endpoint {
     fn new(name: String, cluster: Option<MetadataValue<Ascii>>, settings: &Settings) -> Result<Endpoint> {
         let is_socket = name.starts_with(SOCKET);
-        let Settings { connections, connect_timeout, tls, authorization } = settings.clone();
+        let Settings { connections, connect_timeout, tls, credential } = settings.clone();
         let tls = tls.filter(|_| !is_socket);
-        if authorization.is_some() && tls.is_none() && !is_socket {
+        if credential.has_token() && tls.is_none() && !is_socket {
             let hint = "use the URL or the CA file of the cluster";
             let message = format!("a token can't be sent to {name} without TLS; {hint}");
             return Err(Error::new(Reason::InvalidArgument, message));
@@ -125,7 +125,7 @@ impl Endpoint {
             is_learned: false,
             ip: None,
             connect_timeout,
-            authorization,
+            credential,
             tls,
             connect_options,
             channels,
@@ -148,7 +148,7 @@ impl Endpoint {
         Arc::new(Endpoint {
             name: self.name.clone(),
             cluster: Some(cluster.clone()),
-            authorization: self.authorization.clone(),
+            credential: self.credential.clone(),
             tls: self.tls.clone(),
             connect_options: self.connect_options.clone(),
             channels: self.channels.clone(),
@@ -171,7 +171,9 @@ impl Endpoint {
             Limit { grpc_timeout: timeout, send_timeout: timeout, deadline: Instant::now() + timeout };
         let send = |channel, request| async move { cluster_client(channel).identify(request).await };
         let answer = rpc::attempt(Kind::Read, self.channel_at(0), request, limit, &send).await;
-        answer.ok().map(|response| response.into_inner().cluster_id)
+        let identity = answer.map_err(|failed| self.credential.review(failed.error)).ok()?.into_inner();
+        self.credential.note_user(&identity.user);
+        Some(identity.cluster_id)
     }
 
     /// Finds out in the background whether the node serves the client's cluster. Does nothing if a check is in flight.
@@ -229,9 +231,7 @@ impl Endpoint {
         if let Some(cluster) = &self.cluster {
             metadata.insert(CLUSTER, cluster.clone());
         }
-        if let Some(authorization) = &self.authorization {
-            metadata.insert("authorization", authorization.clone());
-        }
+        self.credential.add_to(metadata);
     }
 
     /// Sends a call through the pipeline of the next connection. Returns `None` if the call needs a stream of its own.
@@ -357,24 +357,16 @@ struct Settings {
     connections: usize,
     connect_timeout: Duration,
     tls: Option<Tls>,
-    authorization: Option<MetadataValue<Ascii>>,
+    credential: Arc<Credential>,
 }
 
 impl Settings {
     fn new(builder: &Builder) -> Result<Settings> {
-        let authorization = builder.token.as_ref().map(|token| {
-            let header = format!("Bearer {}", token.expose());
-            let mut header: MetadataValue<Ascii> =
-                header.parse().expect("a token consists of ASCII characters");
-            // Keeps the token out of debug output.
-            header.set_sensitive(true);
-            header
-        });
         Ok(Settings {
             connections: builder.connections.max(1),
             connect_timeout: builder.connect_timeout,
             tls: builder.trust.as_ref().map(Tls::new).transpose()?,
-            authorization,
+            credential: Arc::new(Credential::new(builder.token.as_ref(), builder.token_file.clone())),
         })
     }
 }
@@ -396,6 +388,10 @@ pub(super) struct Pool {
 }
 
 impl Pool {
+    pub(super) fn credential(&self) -> &Credential {
+        &self.settings.credential
+    }
+
     pub(super) fn new(builder: &Builder) -> Result<Pool> {
         if builder.endpoints.is_empty() {
             return Err(Error::new(

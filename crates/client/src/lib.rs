@@ -61,6 +61,7 @@ mod builder;
 mod call;
 #[cfg(any(test, feature = "admin"))]
 mod cluster;
+mod credential;
 mod discovery;
 mod endpoints;
 pub mod error;

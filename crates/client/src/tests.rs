@@ -387,7 +387,7 @@ fn tokens_need_tls_or_a_unix_socket() {
     for text in [format!("{:?}", builder("db1:8080")), format!("{client:?} {endpoint:?}")] {
         assert!(!text.contains(digits), "{text}");
     }
-    for misplaced in [token.clone(), format!("{token}@db1:8080"), format!("rushkv://{token}0@db1:8080")] {
+    for misplaced in [token.clone(), format!("{token}@db1:8080"), format!("rushkv://{token}!@db1:8080")] {
         let builder = Client::builder().endpoint(&misplaced);
         assert!(!format!("{builder:?}").contains(digits), "{builder:?}");
         let error = builder.build().unwrap_err();

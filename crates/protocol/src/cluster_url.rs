@@ -146,7 +146,7 @@ mod tests {
             (format!("rushkv://{token}@"), "address"),
             (format!("rushkv://db1:8080/{token}"), "address"),
             (format!("rushkv://user:{token}@db1:8080"), "token"),
-            (format!("rushkv://{token}0@db1:8080"), "token"),
+            (format!("rushkv://{token}!@db1:8080"), "token"),
             (format!("rushkv://db1:8080/?token={token}"), "CA hash"),
             (format!("rushkv://db1:8080/?ca={token}"), "CA hash"),
         ] {

@@ -1,7 +1,7 @@
 //! Tokens that clients use to authenticate.
 //!
 //! A token is 256 random bits as text. The cluster stores only its hash. Guessing a token is impossible, so a fast hash
-//! is sufficient.
+//! is sufficient. Clients don't rely on this form: they send any text that fits into the header.
 
 #[cfg(feature = "secret")]
 mod hash;
@@ -18,6 +18,14 @@ use crate::hex::{decode, encode, is_placeholder, random};
 
 /// Start of each token. It lets people and programs recognize tokens in places where they don't belong.
 pub const PREFIX: &str = "rushkv-token-";
+
+const SECRET_PREFIX: &str = "rushkv-secret-1-";
+
+/// Maximum length of a token that a client sends.
+pub const BYTES_MAX: usize = 4096;
+
+/// The header with which a client says whose token it expects to have. The node rejects that of any other user.
+pub const USER_HEADER: &str = "rushkv-user";
 
 /// A token. To keep the value out of logs, the debug output omits it and the type has no `Display`.
 #[derive(Clone)]
@@ -37,6 +45,11 @@ impl Token {
         Ok(Token(encode(PREFIX, &random()?)))
     }
 
+    /// Returns whether this is [`PREFIX`] and 64 hexadecimal digits, like the tokens that the tools create.
+    pub fn has_standard_form(&self) -> bool {
+        decode(PREFIX, &self.0).is_some()
+    }
+
     /// Returns whether the digits are obviously not random, such as all zeros.
     pub fn is_placeholder(&self) -> bool {
         decode(PREFIX, &self.0).is_some_and(|bytes| is_placeholder(&bytes))
@@ -52,7 +65,7 @@ impl Token {
 /// because people paste tokens into any argument by mistake.
 pub fn mask(text: &str) -> Cow<'_, str> {
     let mut text = Cow::from(text);
-    for prefix in [PREFIX, "rushkv-secret-1-"] {
+    for prefix in [PREFIX, SECRET_PREFIX] {
         let Some((before, rest)) = text.split_once(prefix) else { continue };
         let hide = |part: &str| match part.trim_start_matches(|it: char| it.is_ascii_hexdigit()) {
             after if after.len() < part.len() => format!("{prefix}***{after}"),
@@ -67,7 +80,11 @@ impl FromStr for Token {
     type Err = Invalid;
 
     fn from_str(text: &str) -> Result<Token, Invalid> {
-        decode(PREFIX, text).map(|_| Token(text.to_string())).ok_or(Invalid)
+        // These are the characters of RFC 6750, section 2.1.
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte);
+        let is_token = (1..=BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed);
+        // A cluster secret in the place of a token must not leave the machine.
+        (is_token && !text.starts_with(SECRET_PREFIX)).then(|| Token(text.to_string())).ok_or(Invalid)
     }
 }
 
@@ -79,7 +96,7 @@ impl fmt::Debug for Token {
 
 impl fmt::Display for Invalid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "not a token; a token consists of {PREFIX:?} and 64 hexadecimal digits")
+        f.write_str("not a token; use only the word that rushkvctl user add prints as the token")
     }
 }
 
@@ -90,11 +107,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_complete_tokens_are_accepted() {
+    fn any_word_but_a_secret_is_a_token() {
         let token = Token::generate().unwrap();
         let text = token.expose();
         assert_eq!(text.parse::<Token>().unwrap().expose(), text);
-        for bad in ["", &text[1..], &text[..text.len() - 1], &format!("{text} ")[..], &text[PREFIX.len()..]] {
+        assert!(token.has_standard_form() && !"a.B-c_1/+=".parse::<Token>().unwrap().has_standard_form());
+        for bad in ["", "two words", "a\nb", "rushkv-secret-1-00", &"a".repeat(BYTES_MAX + 1)] {
             assert_eq!(bad.parse::<Token>().unwrap_err(), Invalid, "{bad:?}");
         }
     }

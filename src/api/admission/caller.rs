@@ -15,7 +15,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use rushkv_protocol::prefix_end;
-use rushkv_protocol::token::{TokenHash, is_same_header};
+use rushkv_protocol::token::{TokenHash, USER_HEADER, is_same_header};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::codegen::http::{HeaderMap, HeaderValue, header};
@@ -462,6 +462,14 @@ impl Authenticator {
         };
         if let Caller::User(session) = &caller {
             session.check_served()?;
+            let user = &session.login.user.name;
+            if headers.get(USER_HEADER).is_some_and(|expected| expected != user) {
+                let message = format!(
+                    "the new token belongs to the user {user}, but the client has started as another one; use a token of \
+                     the same user, or restart the program"
+                );
+                return Err(self.refuse("invalid_token", client, Reason::Unauthenticated, message));
+            }
         }
         let action = match right {
             Right::Monitor => Action::Monitor,

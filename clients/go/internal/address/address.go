@@ -20,6 +20,8 @@ const (
 
 	defaultPort  = "8080"
 	maxHostBytes = 253
+	// MaxTokenBytes is the length of the longest token.
+	MaxTokenBytes = 4096
 )
 
 var (
@@ -28,6 +30,9 @@ var (
 	endsWithNumber = regexp.MustCompile(`(^|\.)\d+\.?$`)
 	onlyPort       = regexp.MustCompile(`^:\d+$`)
 	secretDigits   = regexp.MustCompile(`[[:xdigit:]]{24,}`)
+	userOfURL      = regexp.MustCompile(`(?s)^(\w+://)?.*@`)
+	// These are the characters of RFC 6750, section 2.1.
+	bearerToken = regexp.MustCompile(`^[\w.~+/=-]+$`)
 )
 
 // Cluster says how to connect to a cluster.
@@ -104,10 +109,18 @@ func Redact(text string) string {
 	return secretDigits.ReplaceAllString(text, "***")
 }
 
-// CheckToken returns an error if the text is not a token.
+// HideUser hides the token in a URL, whatever its form.
+func HideUser(url string) string {
+	if IsSocket(url) {
+		return url
+	}
+	return userOfURL.ReplaceAllString(url, "$1***@")
+}
+
+// CheckToken returns an error if the text can't be sent as a token. A cluster secret must not leave the machine.
 func CheckToken(text string) error {
-	if _, ok := decodeHex(tokenPrefix, text); !ok {
-		return errors.New("the token is invalid; a token consists of " + tokenPrefix + " and 64 hexadecimal digits")
+	if len(text) > MaxTokenBytes || !bearerToken.MatchString(text) || strings.HasPrefix(text, "rushkv-secret-1-") {
+		return errors.New("the token is invalid; use only the word that rushkvctl user add prints as the token")
 	}
 	return nil
 }

@@ -194,6 +194,7 @@ func (c *call) observe(a attempt, forwarded hint, err *Error) {
 		a.node.setHealthy(err == nil || err.Reason != ShuttingDown && err.Reason != WrongCluster)
 		if err == nil {
 			a.cluster.recordResponse()
+			c.pool.config.Credential.wasAccepted.Store(true)
 		}
 	case !err.isTimeout():
 		a.node.setHealthy(false)

@@ -92,13 +92,13 @@ func (e *Error) isTimeout() bool {
 }
 
 func errorOfOperation(n *node, failure *v1.OperationError) *Error {
-	return &Error{
+	return n.pool.config.Credential.review(Error{
 		Reason:          failure.Reason,
 		Message:         n.address + ": " + failure.Message,
 		Metadata:        failure.Metadata,
 		MayHaveHappened: failure.Happened != "no",
 		isResponse:      true,
-	}
+	})
 }
 
 // errorOfStatus converts an error of gRPC. wasSent says whether the node may have read the request.

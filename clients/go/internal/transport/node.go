@@ -127,9 +127,7 @@ func closeAll(connections []*connection) {
 // which is meant for other servers.
 func (n *node) withMetadata(ctx context.Context, to *cluster) context.Context {
 	pairs := metadata.MD{}
-	if token := n.pool.config.Token; token != "" {
-		pairs.Set("authorization", "Bearer "+token)
-	}
+	n.pool.config.Credential.addTo(pairs)
 	if to != nil {
 		pairs.Set("rushkv-cluster-id", to.id)
 	}
@@ -158,6 +156,7 @@ func (n *node) identify() (string, *Error) {
 	if _, err := n.invoke(ctx, nil, v1.Cluster_Identify_FullMethodName, &v1.IdentifyRequest{}, &response); err != nil {
 		return "", err.withoutEffect()
 	}
+	n.pool.config.Credential.noteUser(response.User)
 	if response.ClusterId == "" {
 		return "", &Error{Reason: Unavailable, Message: n.address + ": the node has no cluster yet", isResponse: true}
 	}

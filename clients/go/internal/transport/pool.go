@@ -24,7 +24,7 @@ type Config struct {
 	Addresses []string
 	// Authorities is nil for connections without TLS.
 	Authorities *trust.Authorities
-	Token       string
+	Credential  *Credential
 	// Timeout limits the calls whose context has no deadline.
 	Timeout time.Duration
 }

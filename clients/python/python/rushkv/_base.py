@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import itertools
 import os
-import pathlib
 import threading
 import time
 import weakref
@@ -48,14 +47,14 @@ _REDIS_NAMES = {
 }
 
 
-def _from_environment(ca_file: Path | None, token: str | None) -> tuple[str, Path | None, str | None]:
+def _from_environment(ca_file: Path | None, token_file: Path | None) -> tuple[str, Path | None, Path | None]:
     """Read the variables as rushkv-cli does, so that both reach the same cluster. Arguments take precedence."""
     url = os.environ.get("RUSHKV_URL")
     if not url:
         ca_file = ca_file or os.environ.get("RUSHKV_CA_FILE") or None
-    if token is None and "@" not in (url or "") and (token_file := os.environ.get("RUSHKV_TOKEN_FILE")):
-        token = pathlib.Path(token_file).read_text(encoding="utf-8")
-    return url or os.environ.get("RUSHKV_SERVER") or "localhost:8080", ca_file, token
+    if "@" not in (url or ""):
+        token_file = token_file or os.environ.get("RUSHKV_TOKEN_FILE") or None
+    return url or os.environ.get("RUSHKV_SERVER") or "localhost:8080", ca_file, token_file
 
 
 class BaseClient:
@@ -66,17 +65,20 @@ class BaseClient:
         timeout: Seconds = 5,
         ca_file: Path | None = None,
         token: str | None = None,
+        token_file: Path | None = None,
     ) -> None:
-        if ca_file is not None and not isinstance(ca_file, (str, os.PathLike)):
-            raise wrong_type("ca_file", "a path", ca_file)
+        for name, path in ("ca_file", ca_file), ("token_file", token_file):
+            if path is not None and not isinstance(path, (str, os.PathLike)):
+                raise wrong_type(name, "a path", path)
         if url is None:
-            url, ca_file, token = _from_environment(ca_file, token)
+            url, ca_file, token_file = _from_environment(ca_file, token_file)
         try:
             self._native = _native.Client(
                 text("url", url),
                 # A forked child reads the file again, maybe in another directory.
                 None if ca_file is None else text("ca_file", os.path.abspath(ca_file)),
                 None if token is None else text("token", token),
+                None if token_file is None or token is not None else text("token_file", os.fspath(token_file)),
                 duration("timeout", timeout),
             )
         except _native.Failure as failure:

@@ -46,6 +46,7 @@ def connect(
     timeout: Seconds = 5,
     ca_file: str | os.PathLike[str] | None = None,
     token: str | None = None,
+    token_file: str | os.PathLike[str] | None = None,
 ) -> Client:
     """Return a client. It connects with its first call, and then finds the other nodes.
 
@@ -55,8 +56,9 @@ def connect(
         timeout: The limit for each call, including its retries.
         ca_file: A PEM file with the certificate authorities to trust, instead of the one in the URL.
         token: The token, if it is not in the URL.
+        token_file: A file with the token, unless `token` is given. The client reads it again when the token is rejected.
     """
-    return Client(url, timeout=timeout, ca_file=ca_file, token=token)
+    return Client(url, timeout=timeout, ca_file=ca_file, token=token, token_file=token_file)
 
 
 class Client(BaseClient):

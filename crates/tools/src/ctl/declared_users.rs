@@ -80,6 +80,12 @@ fn read(file: &Path) -> Result<Vec<v1::DeclaredUser>, Fault> {
     let dir = file.parent().filter(|_| !input::is_stdin(file)).unwrap_or(Path::new(""));
     let hash = |path: &PathBuf| {
         let token = read_token(&dir.join(path))?;
+        // The cluster stores a fast hash, which would not protect a password.
+        if !token.has_standard_form() {
+            let why =
+                format!("{}: not a token; use {:?} and 64 hexadecimal digits", path.display(), token::PREFIX);
+            return Err(Fault::Local(why));
+        }
         if token.is_placeholder() {
             let why = format!(
                 "the token in {} is not random; generate its digits with openssl rand -hex 32",

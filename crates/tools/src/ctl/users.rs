@@ -48,7 +48,8 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
             print_token(&token, &changed, printer)
         }
         User::Revoke { name, token } => {
-            let token = token.parse::<Token>().map_or(token, |whole| whole.hash().id());
+            let token =
+                token.parse().ok().filter(Token::has_standard_form).map_or(token, |whole| whole.hash().id());
             report(&client.revoke_token(&name, &token).await?.outdated_nodes, printer);
             let text = format!("the token {token} of {name} is revoked");
             print(printer, &text, json!({ "user": name, "token": token, "revoked": true }))

@@ -97,7 +97,10 @@ impl Common {
         variable: impl Fn(&str) -> Option<String>,
         service: Service<'_>,
     ) -> Result<Builder, Fault> {
-        if self.server.iter().chain(&self.url).any(|flag| flag.contains(token::PREFIX)) {
+        let shows_token = |flag: &String| {
+            flag.contains(token::PREFIX) || flag.parse::<ClusterUrl>().is_ok_and(|url| url.token.is_some())
+        };
+        if self.server.iter().chain(&self.url).any(shows_token) {
             return Err(Fault::Usage(
                 "other users can see the token in this command line; use --token-file or $RUSHKV_URL".into(),
             ));
@@ -134,7 +137,10 @@ impl Common {
             builder = builder.ca_file(path);
         }
         if let Some(path) = token_file {
-            builder = builder.token(read_token(&path)?.expose());
+            let token = read_token(&path)?;
+            // A pipe has no content the second time.
+            let is_regular = path.is_file() && !rushkv_protocol::input::is_stdin(&path);
+            builder = if is_regular { builder.token_file(path) } else { builder.token(token.expose()) };
         }
         if let Some(path) = &self.secret_file {
             builder = builder.secret_file(path);
@@ -314,7 +320,7 @@ mod tests {
         let flag = format!("--token-file={}", file.display());
         let error = |flags: &[&str]| endpoints(flags, &[], &missing).unwrap_err();
         assert!(error(&[&flag]).contains("No such file"));
-        fs::write(&file, &TOKEN[1..]).unwrap();
+        fs::write(&file, format!("token: {TOKEN}")).unwrap();
         let invalid = error(&[&flag]);
         assert!(invalid.contains("not a token") && !invalid.contains("00112233"), "{invalid}");
         fs::write(&file, format!("{TOKEN}\n")).unwrap();
