@@ -63,7 +63,7 @@ def s3(kind, root, monkeypatch):
         AWS_ENDPOINT_URL=f"http://{address}",
         AWS_ACCESS_KEY_ID=USER,
         AWS_SECRET_ACCESS_KEY=PASSWORD,
-        NO_PROXY="127.0.0.1",
+        NO_PROXY="127.0.0.1,localhost",
     )
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
@@ -184,6 +184,15 @@ def test_two_providers_with_the_same_bucket(scratch, monkeypatch, node):
         with s3("rclone", scratch / site, monkeypatch):
             ctl("-s", node.address, "backup", "create", "s3://bucket")
             assert states("s3://bucket") == ["complete"]
+
+
+def test_a_bucket_keeps_its_backups_under_another_endpoint(scratch, monkeypatch, node):
+    with s3("rclone", scratch / "site", monkeypatch):
+        ctl("-s", node.address, "backup", "create", "s3://bucket")
+        monkeypatch.setenv("AWS_ENDPOINT_URL", os.environ["AWS_ENDPOINT_URL"].replace("127.0.0.1", "localhost"))
+        ctl("-s", node.address, "backup", "create", "s3://bucket")
+        assert states("s3://bucket").count("complete") == 2
+        ctl("backup", "verify", "s3://bucket")
 
 
 def test_a_slow_target(subtests, minio):
