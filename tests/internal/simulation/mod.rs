@@ -208,7 +208,7 @@ fn simulate<T: 'static>(
     });
     let _guard = SimulationGuard::new(&sim);
     let on_turn = |id| sim.record(Event::Polled(id));
-    let on_idle = || sim.compare_logs();
+    let on_idle = |node| sim.compare_logs(node);
     tokio.block_on(sim.executor.run(scenario, on_turn, on_idle))
 }
 
@@ -536,29 +536,31 @@ impl Simulation {
         invariants.balances.published(key.group, index, keyspace);
     }
 
-    /// Compares the logs of all running nodes. Called each time the executor is idle.
-    fn compare_logs(&self) {
+    /// Compares the new entries in the logs of a node with those that other nodes have had.
+    fn compare_logs(&self, node: NodeId) {
         let nodes = self.nodes.borrow();
         let mut invariants = self.invariants.borrow_mut();
-        for running in nodes.values().filter_map(|node| node.running.as_ref()) {
-            let replicas = &running.process.replicas;
-            let meta = running.process.view.local_member().map(|member| member.meta.key());
-            for key in replicas.all().iter().map(|(_, replica)| replica.group.key()).chain(meta) {
-                let log = running.process.replicas.wal.log(key);
-                let Some(last) = log.last() else { continue };
-                let mut next = invariants.matching.unseen(key, last);
-                let mut previous = next.checked_sub(1).and_then(|before| log.id_at(before));
-                while next <= last.index {
-                    let Some(id) = log.id_at(next) else { break };
-                    let entries = log.entries(next, next + 1, usize::MAX).unwrap();
-                    // A purged entry has no payload, only an ID.
-                    if let Some(entry) = entries.first() {
-                        let payload = hash_of(&entry.payload);
-                        invariants.matching.entry(key.group, key.replica, previous, id, payload);
-                    }
-                    previous = Some(id);
-                    next += 1;
+        let Some(running) = nodes.get(&node).and_then(|host| host.running.as_ref()) else { return };
+        let replicas = &running.process.replicas;
+        let meta = running.process.view.local_member().map(|member| member.meta.key());
+        for key in replicas.all().iter().map(|(_, replica)| replica.group.key()).chain(meta) {
+            let log = running.process.replicas.wal.log(key);
+            let Some(last) = log.last() else { continue };
+            let mut next = invariants.matching.unseen(key, last);
+            if next > last.index {
+                continue;
+            }
+            let mut previous = next.checked_sub(1).and_then(|before| log.id_at(before));
+            while next <= last.index {
+                let Some(id) = log.id_at(next) else { break };
+                let entries = log.entries(next, next + 1, usize::MAX).unwrap();
+                // A purged entry has no payload, only an ID.
+                if let Some(entry) = entries.first() {
+                    let payload = hash_of(&entry.payload);
+                    invariants.matching.entry(key.group, key.replica, previous, id, payload);
                 }
+                previous = Some(id);
+                next += 1;
             }
         }
     }

@@ -23,7 +23,8 @@ const TURNS_MAX: u64 = 200_000;
 
 #[derive(Default)]
 struct Ready {
-    woken: Mutex<BTreeSet<u64>>,
+    /// The tasks that were woken since the last turn. Some may have ended.
+    woken: Mutex<Vec<u64>>,
     /// Wakes the future that drives all tasks.
     driver: Mutex<Option<Waker>>,
 }
@@ -35,7 +36,7 @@ struct TaskWaker {
 
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        self.ready.woken.lock().insert(self.id);
+        self.ready.woken.lock().push(self.id);
         if let Some(driver) = self.ready.driver.lock().as_ref() {
             driver.wake_by_ref();
         }
@@ -56,6 +57,10 @@ pub struct Executor {
     tasks: RefCell<BTreeMap<u64, Task>>,
     next: Cell<u64>,
     ready: Arc<Ready>,
+    /// The tasks that wait for a turn, sorted by id, and their nodes.
+    queue: RefCell<Vec<(u64, Option<NodeId>)>>,
+    /// The nodes that have run since the executor was last idle.
+    active: RefCell<BTreeSet<NodeId>>,
     /// The node of the task that is being polled. Tasks spawned by this task belong to the same node.
     current: Cell<Option<NodeId>>,
     /// Set while a node's tasks are being dropped. If their destructors spawn further tasks, these are dropped, too.
@@ -71,6 +76,8 @@ impl Executor {
             tasks: RefCell::default(),
             next: Cell::new(0),
             ready: Arc::default(),
+            queue: RefCell::default(),
+            active: RefCell::default(),
             current: Cell::new(None),
             is_dropping: Cell::new(false),
             stalled: RefCell::default(),
@@ -97,6 +104,7 @@ impl Executor {
 
     /// Calls `work` in the context of `node`, so that the tasks it spawns belong to that node.
     pub fn on<T>(&self, node: Option<NodeId>, work: impl FnOnce() -> T) -> T {
+        self.active.borrow_mut().extend(node);
         let before = self.current.replace(node);
         let result = work();
         self.current.set(before);
@@ -113,6 +121,7 @@ impl Executor {
             }
             keep
         });
+        self.queue.borrow_mut().retain(|(_, owner)| *owner != Some(node));
         let before = self.is_dropping.replace(true);
         drop(killed);
         also();
@@ -131,12 +140,13 @@ impl Executor {
         }
     }
 
-    /// Runs tasks until `main` completes. Calls `on_turn` before each poll, and `on_idle` each time no task is ready.
+    /// Runs tasks until `main` completes. Calls `on_turn` before each poll, and `on_idle` each time no task is ready,
+    /// for each node that has run since the last time.
     pub async fn run<T: 'static>(
         &self,
         main: impl Future<Output = T> + 'static,
         on_turn: impl Fn(u64),
-        on_idle: impl Fn(),
+        on_idle: impl Fn(NodeId),
     ) -> T {
         let result: Rc<RefCell<Option<T>>> = Rc::default();
         let output = result.clone();
@@ -145,7 +155,7 @@ impl Executor {
             *self.ready.driver.lock() = Some(context.waker().clone());
             for _ in 0..TURNS_MAX {
                 let Some(id) = self.choose() else {
-                    on_idle();
+                    self.active.take().into_iter().for_each(&on_idle);
                     return Poll::Pending;
                 };
                 on_turn(id);
@@ -162,19 +172,26 @@ impl Executor {
     }
 
     fn choose(&self) -> Option<u64> {
-        let mut woken = self.ready.woken.lock();
+        let mut queue = self.queue.borrow_mut();
         let tasks = self.tasks.borrow();
-        woken.retain(|id| tasks.contains_key(id));
-        let stalled = self.stalled.borrow();
-        let is_runnable =
-            |id: &&u64| stalled.is_empty() || tasks[*id].node.is_none_or(|node| !stalled.contains(&node));
-        let count = woken.iter().filter(is_runnable).count() as u64;
-        if count == 0 {
-            return None;
+        for id in self.ready.woken.lock().drain(..) {
+            if let Err(place) = queue.binary_search_by_key(&id, |(id, _)| *id)
+                && let Some(task) = tasks.get(&id)
+            {
+                queue.insert(place, (id, task.node));
+            }
         }
-        let id = *woken.iter().filter(is_runnable).nth(self.rng.below(count) as usize).unwrap();
-        woken.remove(&id);
-        Some(id)
+
+        let draw = |count: usize| (count > 0).then(|| self.rng.below(count as u64) as usize);
+        let stalled = self.stalled.borrow();
+        let place = if stalled.is_empty() {
+            draw(queue.len())?
+        } else {
+            let is_runnable = |place: &usize| queue[*place].1.is_none_or(|node| !stalled.contains(&node));
+            let places: Vec<usize> = (0..queue.len()).filter(is_runnable).collect();
+            places[draw(places.len())?]
+        };
+        Some(queue.remove(place).0)
     }
 
     fn poll(&self, id: u64) {
@@ -202,5 +219,6 @@ impl Executor {
         self.is_dropping.set(true);
         let tasks = std::mem::take(&mut *self.tasks.borrow_mut());
         drop(tasks);
+        self.queue.take();
     }
 }
