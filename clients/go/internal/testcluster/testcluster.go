@@ -82,10 +82,11 @@ func Start(size int) (*Cluster, error) {
 	return c, nil
 }
 
-// freeAddress has a port below the range for outgoing connections, which could otherwise take it during a restart.
+// freeAddress has a port below the range for outgoing connections, which could otherwise take it during a restart. It is
+// above those of the tests in Python, which run at the same time.
 func freeAddress() string {
 	for {
-		address := fmt.Sprint("127.0.0.1:", 10000+rand.N(20000))
+		address := fmt.Sprint("127.0.0.1:", 31100+rand.N(1600))
 		if _, isGiven := givenAddresses.LoadOrStore(address, true); isGiven {
 			continue
 		}
