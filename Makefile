@@ -102,7 +102,7 @@ proto: ## write proto/rushkv.pb, a descriptor set for grpcurl -protoset
 
 generate: ## update the generated gRPC code and reference pages
 	$(CARGO) run --locked --quiet --package rushkv-codegen
-	RUSHKV_GENERATE=1 $(CARGO) test --locked --quiet --lib reference
+	RUSHKV_GENERATE=1 $(CARGO) test --locked $(RUSHKV_CARGO_FLAGS) --quiet --lib reference
 
 generate-go: ## update the stubs of the Go library (needs Go)
 	clients/go/with-go go -C clients/go/tests run ./generate
