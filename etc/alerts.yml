@@ -236,3 +236,21 @@ groups:
           summary: "The cluster {{ $labels.job }} has no recent backup that can be restored"
           description: "Replicas do not protect against deleted keys, or against the loss of the whole cluster."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvbackupoverdue
+
+      - alert: RushKVQuotaAlmostFull
+        expr: max by (job, prefix) (rushkv_quota_used_bytes / rushkv_quota_limit_bytes) > 0.9
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.prefix }} in {{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota"
+          description: "From the limit on, writes that add data below this prefix fail."
+          runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvquotaalmostfull
+
+      - alert: RushKVTokenExpiring
+        expr: min by (job, user) (rushkv_user_token_expiry_timestamp_seconds) - time() < 7 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A token of {{ $labels.user }} in {{ $labels.job }} expires in {{ $value | humanizeDuration }}"
+          description: "Clients that still use it then lose their access."
+          runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvtokenexpiring

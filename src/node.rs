@@ -25,8 +25,10 @@ use crate::cluster::membership::{Membership, addresses, outdated, random_id, sta
 use crate::cluster::moves::throttle::Throttle;
 use crate::cluster::moves::{Hooks, Reconciler, open};
 use crate::cluster::options::Options;
+use crate::cluster::quotas::{self, Quotas};
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::status::ClusterStatus;
+use crate::cluster::top::Top;
 use crate::cluster::users::lag::Lag;
 use crate::cluster::users::{self, UserDirectory};
 use crate::cluster::{impairment, recovery};
@@ -87,6 +89,8 @@ pub struct Node {
     pub audit: Arc<Audit>,
     pub backups: Backups,
     pub users: Arc<UserDirectory>,
+    pub quotas: Arc<Quotas>,
+    pub top: Top,
     pub transport: Arc<Transport>,
     /// `None` if the node is open.
     pub tls: Option<Arc<Tls>>,
@@ -149,6 +153,7 @@ impl Node {
             options.bootstraps_alone(),
             tokens.subscribe(),
         );
+        let quotas = Quotas::new(&local, router.peers.clone(), tokens.subscribe());
         let users = UserDirectory::new(&local, router.clone(), transport.clone(), tokens, tls.is_some());
         let audit = Audit::new(&local, router.clone(), audit_events);
         let healer = Healer::new(&local, router.clone(), settings.clone(), status.clone());
@@ -194,6 +199,7 @@ impl Node {
         let reconciler = Reconciler::new(&local, router.clone(), hooks);
         let node = Arc::new(Node {
             backups: Backups::new(&local, router.clone()),
+            top: Top::new(&local, router.peers.clone(), metrics).map_err(register)?,
             peer_service: PeerService::new(router.clone()),
             view: local.view,
             supervisor: local.supervisor,
@@ -210,6 +216,7 @@ impl Node {
             settings,
             audit,
             users,
+            quotas,
             transport,
             tls,
             data_dir,
@@ -226,6 +233,8 @@ impl Node {
         let tasks = &node.supervisor;
         tasks.spawn(users::run(Arc::downgrade(&node.users), lag, is_newly_secured));
         tasks.spawn(audit::run(Arc::downgrade(&node.audit), events));
+        tasks.spawn(quotas::count(Arc::downgrade(&node.quotas)));
+        tasks.spawn(quotas::collect(Arc::downgrade(&node.quotas)));
         node.reconciler.start();
         tasks.spawn(join::run(Arc::downgrade(&node.membership)));
         tasks.spawn(addresses::run(Arc::downgrade(&node.membership)));
@@ -350,6 +359,8 @@ impl NodeHandler for Node {
                 NodeRequest::Compare(partition) => {
                     self.integrity.compare_local(partition, deadline).await?.into_wire()
                 }
+                NodeRequest::Usage => self.quotas.report().into_wire(),
+                NodeRequest::Top => self.top.of_node().into_wire(),
                 NodeRequest::Scrub => {
                     self.replicas.scrub_requests.all();
                     Bytes::new()
@@ -383,8 +394,12 @@ fn check(node: &Node, engine: Option<crate::storage::Sizes>, gauges: &mut Gauges
     node.replicas.all().iter().for_each(|(_, replica)| replica.calls.fade());
     node.throttle.update_copy_rate();
     node.status.update_problems();
-    let Node { view, replicas, status, changes, throttle, .. } = node;
+    node.top.tick();
+    let Node { view, replicas, status, changes, throttle, quotas, .. } = node;
     gauges.set(Sources { view, replicas, status, changes, throttle }, engine);
+    if let Ok(state) = view.metadata() {
+        gauges.teams.set(&state.users, &quotas.refresh());
+    }
 }
 
 /// How long to wait for the new leader to commit the old leader's entries and to report this.

@@ -1,6 +1,7 @@
 """Counts the instructions that builds need for a put and for a get. The machine's load only affects the size of batches.
 
 Two nodes run under valgrind, with one partition and one replica. So replication does not hide the cost of the way to the leader.
+Builds that support quotas have ten of them, and the keys are below one.
 """
 
 import collections
@@ -18,6 +19,7 @@ from .runner import ROUNDS, SECONDS
 
 VARIABLES = ["RUSHKV__CLUSTER__PARTITIONS=1", "RUSHKV__CLUSTER__REPLICAS=1"]
 KEYS = ["--keys", "10000"]
+PREFIX = "bench:"
 OUTPUT = "callgrind.out"
 
 
@@ -48,6 +50,13 @@ def take_count(pid):
     return count
 
 
+def set_quotas(build, address):
+    ctl = [build / "rushkvctl", "-s", address, "--timeout=30s"]
+    if run([*ctl, "quota", "--help"], ok=None).returncode == 0:
+        for prefix in [PREFIX, *(f"team{number}/" for number in range(9))]:
+            run([*ctl, "quota", "set", prefix, "1TiB"])
+
+
 def measure(build):
     """Yields each workload, and the instructions of both nodes for one of its calls."""
     with clusters.rushkv(2, VARIABLES, build, CountedSite()) as cluster:
@@ -55,6 +64,7 @@ def measure(build):
         (partition,) = json.loads(run([build / "rushkvctl", "-s", leader, "partition", "list", "-o", "json"]).stdout)
         if partition["leader"] != "node1":
             leader, other = other, leader
+        set_quotas(build, leader)
         run([peers_binary(), "fill", "rushkv", leader, *KEYS], timeout=300)
         for work in ("get", "put"):
             for way, client, address in [

@@ -21,6 +21,8 @@ var (
 	ErrOutcomeUnknown = errors.New("outcome unknown")
 	// ErrAccessDenied means that the token is missing or revoked, or lacks the right.
 	ErrAccessDenied = errors.New("access denied")
+	// ErrQuotaExceeded means that a write had no effect, because its prefix has used up its quota.
+	ErrQuotaExceeded = errors.New("quota exceeded")
 	// ErrInvalidArgument means that an argument is wrong or too large.
 	ErrInvalidArgument = errors.New("invalid argument")
 	// ErrBatchFailed means that some writes of a batch have failed. The others have taken effect.
@@ -92,6 +94,8 @@ func publicError(failure *transport.Error) error {
 		err.kind = ErrInvalidArgument
 	case transport.Unauthenticated, transport.PermissionDenied:
 		err.kind = ErrAccessDenied
+	case transport.QuotaExceeded:
+		err.kind = ErrQuotaExceeded
 	case transport.PreconditionFailed:
 		err.kind = ErrConditionFailed
 	default:

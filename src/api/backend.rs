@@ -19,6 +19,7 @@ use crate::node::Node;
 use crate::proto::v1;
 use crate::request::{Attempt, Consistency, Routed, RoutedBatch, ScanPage, ScanQuery, WriteBatch};
 use crate::router::watcher::Watcher;
+use crate::traffic::Traffic;
 
 /// The data calls of the [router](crate::router::Router), and the checks that precede each of them. The callers have
 /// checked limits and rights.
@@ -77,6 +78,8 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Returns the node's budget for expensive work.
     fn work_budget(&self) -> Arc<WorkBudget>;
+
+    fn traffic(&self) -> &Traffic;
 }
 
 impl Backend for Node {
@@ -139,5 +142,9 @@ impl Backend for Node {
 
     fn work_budget(&self) -> Arc<WorkBudget> {
         self.replicas.work.clone()
+    }
+
+    fn traffic(&self) -> &Traffic {
+        &self.top.traffic
     }
 }

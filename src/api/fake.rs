@@ -27,6 +27,7 @@ use crate::replicas::problem::{Problem, ProblemSource};
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanPage, ScanQuery, WriteBatch};
 use crate::router::watcher::Watcher;
 use crate::tls::Tls;
+use crate::traffic::Traffic;
 use crate::transport::{KnownRevision, Leader};
 use crate::types::{Epoch, NodeId, PartitionId, ReplicaId};
 
@@ -50,12 +51,14 @@ pub(super) struct Fake {
     pub tls: Option<Arc<Tls>>,
     pub tokens: watch::Sender<Arc<TokenIndex>>,
     pub revision: AtomicUsize,
+    pub traffic: Traffic,
 }
 
 impl Default for Fake {
     fn default() -> Fake {
         Fake {
             records: Mutex::default(),
+            traffic: Traffic::register(&prometheus::Registry::new()).expect("the registry is empty"),
             problems: Mutex::default(),
             port_problems: OnceLock::new(),
             stalled: AtomicBool::new(false),
@@ -75,13 +78,18 @@ impl Default for Fake {
 impl Fake {
     /// Sets the users. Each has a rule, and can have a token.
     pub fn set_users(&self, users: &[(&str, &str, Option<&Token>)]) {
-        let stored = |token: &Token| meta::Token { hash: token.hash(), created_at: 0, expires_at: None };
+        let stored = |token: &Token| meta::Token {
+            hash: token.hash(),
+            created_at: 0,
+            expires_at: None,
+            is_declared: false,
+        };
         let user = |(name, rule, token): &(&str, &str, Option<&Token>)| {
             let rules = Rules(vec![Rule::parse(rule.as_bytes()).unwrap()]);
             let tokens = token.map(stored).into_iter().collect();
             (name.to_string(), Arc::new(User { name: name.to_string(), rules, tokens }))
         };
-        let users = Users { revision: 1, by_name: users.iter().map(user).collect() };
+        let users = Users { revision: 1, by_name: users.iter().map(user).collect(), ..Users::default() };
         self.tokens.send_replace(Arc::new(TokenIndex::new(users)));
     }
 
@@ -176,7 +184,7 @@ impl Backend for Fake {
             revision: self.revision.fetch_add(1, Ordering::Relaxed) as u64 + 1,
             ..Moment::default()
         };
-        txn.evaluate(&mut *self.records.lock(), at, |_| Ok(())).map(|(response, _)| response).into()
+        txn.evaluate(&mut *self.records.lock(), at, |_, _| Ok(())).map(|(response, _)| response).into()
     }
 
     /// Watches are tested with real nodes.
@@ -186,6 +194,10 @@ impl Backend for Fake {
 
     fn belongs_to_cluster(&self, id: &str) -> bool {
         id == "c1"
+    }
+
+    fn traffic(&self) -> &Traffic {
+        &self.traffic
     }
 
     fn work_budget(&self) -> Arc<WorkBudget> {

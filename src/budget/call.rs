@@ -8,6 +8,7 @@ use crate::error::Result;
 use crate::meta::Login;
 use crate::placement;
 use crate::request::Deadline;
+use crate::waits::Waits;
 
 /// Tells users apart without their names, which every forwarded call would have to copy. 0 stands for callers without a token.
 pub type UserHash = u64;
@@ -43,13 +44,14 @@ impl User {
     }
 }
 
-/// The deadline, the user and the memory of a call. Clones share the memory.
+/// The deadline, the user and the memory of a call. Clones share the memory and the waits.
 #[derive(Debug, Clone)]
 pub struct Call {
     pub deadline: Deadline,
     pub user: User,
     /// How large a response the node accepts that has forwarded the call.
     pub allowance: Allowance,
+    pub waits: Arc<Waits>,
     memory: ResponseMemory,
 }
 
@@ -65,7 +67,13 @@ enum ResponseMemory {
 impl Call {
     /// Returns a call whose response has to fit into `share`.
     pub fn new(user: User, share: Arc<Share>, deadline: Deadline) -> Call {
-        Call { deadline, user, allowance: Allowance::UNLIMITED, memory: ResponseMemory::Checked(share) }
+        Call {
+            deadline,
+            user,
+            allowance: Allowance::UNLIMITED,
+            waits: Arc::default(),
+            memory: ResponseMemory::Checked(share),
+        }
     }
 
     /// Returns a call for the node's own work, which has to limit itself. Never use it for a client's keys.
@@ -74,6 +82,7 @@ impl Call {
             deadline,
             user: User::Node,
             allowance: Allowance::UNLIMITED,
+            waits: Arc::default(),
             memory: ResponseMemory::Unlimited,
         }
     }

@@ -12,9 +12,9 @@
 
 use core::net::SocketAddr;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -26,6 +26,7 @@ use super::{UserHash, refusal_log};
 use crate::error::{Error, Reason, Result};
 use crate::limits::{STREAM_BYTES_MAX, USERS_MAX};
 use crate::meta::ANONYMOUS;
+use crate::traffic::UserTraffic;
 
 /// The pause for each rejected call of a user, and the longest pause. Parsing and rejecting a call with many headers takes
 /// a tenth of the former.
@@ -166,6 +167,7 @@ impl Pools {
             own: Held::default(),
             watch_permits,
             forwarded: Mutex::default(),
+            traffic: OnceLock::new(),
         })
     }
 
@@ -243,6 +245,8 @@ pub struct Share {
     pub watch_permits: Arc<Semaphore>,
     /// For the connection of another node: see [`Share::forwarded`].
     forwarded: Mutex<BTreeMap<Option<UserHash>, Arc<Share>>>,
+    /// The counters of the user, from the first call for keys on.
+    pub traffic: OnceLock<Arc<UserTraffic>>,
 }
 
 impl Share {

@@ -4,6 +4,8 @@
 //! All gauges are updated once a second, and not whenever a value changes. Scrapes are seconds apart anyway, and this
 //! keeps the updates off the request path.
 
+mod teams;
+
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -28,6 +30,7 @@ use crate::types::{LogKey, ReplicaId};
 const SILENT_MAX: Duration = Duration::from_secs(2);
 
 pub(crate) struct Gauges {
+    pub teams: teams::TeamGauges,
     pub(crate) info: IntGaugeVec,
     disk_free: IntGauge,
     disk_total: IntGauge,
@@ -82,6 +85,7 @@ impl Gauges {
     pub fn register(registry: &Registry) -> prometheus::Result<Gauges> {
         let gauge = |name, help| registry.gauge(name, help);
         Ok(Gauges {
+teams: teams::TeamGauges::register(registry)?,
             info: registry.gauge_vec("rushkv_node_info",
                 "Identity of this node in the labels, exported while it is a member of a cluster; the value is \
                  always 1.",

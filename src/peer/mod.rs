@@ -31,6 +31,7 @@ use crate::replicas::{ClusterView, Local};
 use crate::request::Deadline;
 use crate::transport::{Impairments, UsersRevision};
 use crate::types::NodeId;
+use crate::waits::{Stopwatch, Wait, Waits};
 use reply::{Response, from_reply};
 pub use request::{Header, NodeRequest, PeerRequest, Properties, Records, Shutdown};
 
@@ -151,13 +152,37 @@ impl Peers {
         let _forward = client.map(reserve).transpose()?;
         let users_revision = self.users_revision_for(request, call)?;
         let header = Header { cluster_id: self.view.cluster_id()?, users_revision, client, allowance };
+        let mut flight = Flight { node, since: Stopwatch::start(), waits: &call.waits, reported: None };
         let reply = self.network.send(node, encode(&(header, request)), properties, call).await;
+        flight.reported =
+            reply.as_ref().ok().map(|reply| [reply.lock_ms, reply.disk_ms, reply.replication_ms]);
         reply.and_then(from_reply).map_err(|error| {
             if let Some(Refusal::UsersOutdated { revision }) = error.refusal {
                 self.network.users_revision().report(revision);
             }
             with_node(&self.view.member_name(node), error)
         })
+    }
+}
+
+/// Adds the time of a request to the waits of its call, even if the call is cancelled.
+struct Flight<'a> {
+    node: NodeId,
+    since: Stopwatch,
+    waits: &'a Waits,
+    /// Each of [`Wait::ALL`] on the other node.
+    reported: Option<[u32; 3]>,
+}
+
+impl Drop for Flight<'_> {
+    fn drop(&mut self) {
+        let ms = self.since.ms();
+        self.waits.note_peer(self.node, ms);
+        match self.reported {
+            Some(all) => Wait::ALL.into_iter().zip(all).for_each(|(wait, ms)| self.waits.add(wait, ms)),
+            // The call has waited for a leader that does not respond.
+            None => self.waits.add(Wait::Replication, ms),
+        }
     }
 }
 

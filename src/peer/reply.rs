@@ -13,8 +13,10 @@ use crate::kv::{self, Record};
 use crate::proto::v1;
 use crate::proto::v1::peer_reply::Outcome;
 use crate::replicas::Confirmed;
+use crate::replicas::quotas::UsageReport;
 use crate::request::{FeedResponse, ScanPage};
 use crate::types::PartitionId;
+use crate::waits::{Wait, Waits};
 
 /// What a handler returns. The variants of [`PeerRequest`](super::PeerRequest) name their types.
 pub trait Response: Sized {
@@ -39,13 +41,14 @@ macro_rules! responses {
 
 responses! {
     encode, |bytes: Bytes| decode("response", &bytes);
-    (), u128, Bytes, kv::Outcome, Vec<Option<Record>>, ScanPage, Answer, FeedResponse, kv::feed::Read, Confirmed
+    (), u128, Bytes, kv::Outcome, Vec<Option<Record>>, ScanPage, Answer, FeedResponse, kv::feed::Read, Confirmed,
+    UsageReport
 }
 
 // These consist of messages of the public API, and keep their encoding.
 responses! {
     Message::encode_to_vec, Message::decode;
-    v1::TxnResponse, v1::PartitionState, v1::DescribeResponse, v1::Comparison
+    v1::TxnResponse, v1::PartitionState, v1::DescribeResponse, v1::Comparison, v1::TopResponse
 }
 
 #[derive(BorshSerialize, BorshDeserialize)]
@@ -66,7 +69,13 @@ pub fn to_reply(id: u64, result: Result<Bytes>) -> v1::PeerReply {
             Outcome::Error(encode(&WireError { reason, message, metadata, refusal, partition }))
         }
     };
-    v1::PeerReply { id, outcome: Some(outcome) }
+    v1::PeerReply { id, outcome: Some(outcome), ..v1::PeerReply::default() }
+}
+
+/// Adds where the time of the request went.
+pub fn with_waits(reply: v1::PeerReply, waits: &Waits) -> v1::PeerReply {
+    let [lock_ms, disk_ms, replication_ms] = Wait::ALL.map(|wait| waits.get(wait));
+    v1::PeerReply { lock_ms, disk_ms, replication_ms, ..reply }
 }
 
 /// # Errors

@@ -96,6 +96,10 @@ pub enum NodeRequest {
     Scrub,
     /// Starts a compaction.
     Compact,
+    /// Returns a `UsageReport`.
+    Usage,
+    /// Returns a `TopResponse` with the calls that the node has received.
+    Top,
 }
 
 /// How both nodes treat a request.
@@ -173,7 +177,8 @@ impl PeerRequest {
             Self::Feed(feed) => row(Read, Batch, feed.partition, Records::Page, Refuses),
             Self::Backfill(backfill) => row(Read, Batch, backfill.partition, Records::Page, Refuses),
             Self::Cut(cut) => row(Read, Batch, cut.partition, Records::None, Refuses),
-            Self::Membership(_) | Self::Node(NodeRequest::Describe) => {
+            Self::Membership(_)
+            | Self::Node(NodeRequest::Describe | NodeRequest::Usage | NodeRequest::Top) => {
                 row(Read, Batch, any, Records::None, Serves)
             }
             Self::Node(NodeRequest::HashAt { partition, .. } | NodeRequest::Compare(partition)) => {

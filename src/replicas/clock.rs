@@ -73,6 +73,7 @@ mod tests {
             hash: TokenHash::from_bytes([7; 32]),
             created_at,
             expires_at: Some(expires_at),
+            is_declared: false,
         };
         let command = |at, change| Command::Audited {
             entry: AuditEntry::new(at, Actor::named("alice"), "a change"),

@@ -50,14 +50,7 @@ impl Replicas {
             kv::encode_command(&kv::Command::Import(import))
         };
         let answer = self
-            .replicate(
-                replica,
-                encoded,
-                Some(Box::new(procedure)),
-                None,
-                demand(call, Needs::Nothing),
-                call.deadline,
-            )
+            .replicate(replica, encoded, Some(Box::new(procedure)), None, demand(call, Needs::Nothing), call)
             .await?;
         match decided.try_recv() {
             Ok(Err(error)) => Err(self.read_error(partition, &error)),

@@ -16,6 +16,7 @@ mod import;
 pub mod local_member;
 pub mod memory;
 pub mod problem;
+pub mod quotas;
 pub mod reconnection;
 pub mod requests;
 mod saved_feed;
@@ -163,6 +164,7 @@ pub struct Replicas {
     raft_metrics: raft::Metrics,
     carrier: Arc<dyn Carrier>,
     pub(crate) disk: Disk,
+    full_quotas: RwLock<Arc<kv::FullQuotas>>,
     open: RwLock<BTreeMap<PartitionId, Replica>>,
     pub work: Arc<WorkBudget>,
     /// For gets from a slow disk.
@@ -196,6 +198,7 @@ impl Replicas {
             raft_metrics: metrics,
             carrier,
             disk,
+            full_quotas: RwLock::default(),
             open: RwLock::default(),
             copy_rate: CopyRate::default(),
             scrub_requests: ScrubRequests::default(),

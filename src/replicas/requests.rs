@@ -21,6 +21,7 @@ use crate::request::{Attempt, Consistency, Deadline};
 use crate::runtime::{injected, unix_ms};
 use crate::transport::KnownRevision;
 use crate::types::{GroupId, PartitionId, ReplicaId};
+use crate::waits::Wait;
 use crate::{meta, placement, storage};
 
 /// Error metadata key that holds the number of the affected partition.
@@ -102,15 +103,17 @@ impl Replicas {
             // Another node may have sent these writes.
             Write::check_batch(ops)?;
             self.check_writable(partition, &replica, ops.iter())?;
+            if self.needs_quota_check(ops) {
+                Box::pin(self.check_quotas(partition, ops, &encoded, attempt, call)).await?;
+            }
             if replica.must_charge(ops) {
                 charge = Box::pin(self.charge_writes(&replica, ops, call)).await?;
             }
         }
         // Don't hold a second copy of the values while the write waits.
         drop(command);
-        let answer = self
-            .replicate(&replica, encoded, None, attempt, demand(call, Needs::Unknown), call.deadline)
-            .await;
+        let answer =
+            self.replicate(&replica, encoded, None, attempt, demand(call, Needs::Unknown), call).await;
         charge.settle(&answer);
         answer
     }
@@ -155,7 +158,7 @@ impl Replicas {
         procedure: Option<Procedure>,
         attempt: Option<Attempt>,
         demand: Demand,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Bytes> {
         let mut request = attempt.map(|Attempt { id, known_revision }| Request {
             id,
@@ -170,8 +173,17 @@ impl Replicas {
             }
         }
         let started = Instant::now();
-        let answer = replica.group.propose_request(encoded, procedure, request, demand, deadline).await;
-        self.copy_rate.record(started.elapsed(), &answer);
+        let lock_before = call.waits.get(Wait::Lock);
+        let disk_before = self.wal.slow_disk_ms();
+        let answer = replica.group.propose_request(encoded, procedure, request, demand, call.deadline).await;
+        let took = started.elapsed();
+        self.copy_rate.record(took, &answer);
+        // The log's disk and the other replicas work concurrently. While the disk is slow, it gets the blame.
+        let unlocked =
+            (took.as_millis() as u32).saturating_sub(call.waits.get(Wait::Lock).wrapping_sub(lock_before));
+        let disk = unlocked.min(self.wal.slow_disk_ms().saturating_sub(disk_before) as u32);
+        call.waits.add(Wait::Disk, disk);
+        call.waits.add(Wait::Replication, unlocked - disk);
         if let (Err(ProposeError::Reused), Some(attempt)) = (&answer, attempt)
             && let Some((since, range)) = replica.totals.assignments().last()
             && range.child.is_some()
@@ -296,7 +308,9 @@ impl Replicas {
         consistency: Consistency,
         call: &Call,
     ) -> Result<Vec<Result<Option<kv::Record>>>> {
+        let confirming = call.waits.begin(Wait::Replication);
         let (replica, keyspace) = self.readable_replica(partition, consistency, call.deadline).await?;
+        drop(confirming);
         replica.calls.add(keys.len());
 
         let locks = &replica.pending.locks;
@@ -305,6 +319,7 @@ impl Replicas {
         let await_locks = || {
             Box::pin(async {
                 let tags: Vec<u64> = keys.iter().map(|key| placement::hash(key)).collect();
+                let _waiting = call.waits.begin(Wait::Lock);
                 self.await_locks(partition, (&replica, &keyspace), Wanted::Tags(&tags), call.deadline).await
             })
         };
@@ -316,7 +331,10 @@ impl Replicas {
                 await_locks().await?;
             }
             let record = match self.is_disk_fast() || kv::is_cached(&keyspace, key) {
-                true => read_small(&replica, &keyspace, key),
+                true => {
+                    let _reading = call.waits.begin(Wait::Disk);
+                    read_small(&replica, &keyspace, key)
+                }
                 false => Box::pin(self.read_small_on_thread(&replica, &keyspace, key, call)).await?,
             };
             if let Some(record) = record {
@@ -334,6 +352,7 @@ impl Replicas {
         let reserve = call.reserver();
         let read = Box::pin(async {
             let permit = self.work.wait_for_turn(Kind::Get, cost, call).await?;
+            let _reading = call.waits.begin(Wait::Disk);
             permit.run(move || read_keys(&keyspace, &asked, &cleared, has_large_values, reserve)).await
         });
         let read = read.await?;
@@ -354,6 +373,7 @@ impl Replicas {
         let replica = replica.clone();
         let keyspace = keyspace.clone();
         let key = key.clone();
+        let _reading = call.waits.begin(Wait::Disk);
         // The permit limits the length of the queue, so it stays there if the caller gives up.
         let (found, _permit) =
             self.readers.run(move || (read_small(&replica, &keyspace, &key), permit)).await;

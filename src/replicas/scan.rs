@@ -18,9 +18,10 @@ use crate::kv::txn::{Frozen, Wanted};
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
 use crate::raft::{Keyspace, KeyspaceView};
-use crate::request::{Consistency, Deadline, ScanPage, ScanQuery};
+use crate::request::{Consistency, ScanPage, ScanQuery};
 use crate::storage::{self, Order};
 use crate::types::PartitionId;
+use crate::waits::Wait;
 use crate::{kv, placement, runtime};
 
 /// How many times to try to read a page if its view expires.
@@ -43,7 +44,7 @@ impl Replicas {
     ) -> Result<ScanPage> {
         for _ in 0..VIEW_ATTEMPTS {
             let sources = partitions.iter().map(|(&partition, &generation)| {
-                Source::await_readable(self, partition, generation, query, call.deadline)
+                Source::await_readable(self, partition, generation, query, call)
                     .map_err(move |error| with_partition(error, partition))
             });
             let sources: Arc<[Source]> = try_join_all(sources).await?.into();
@@ -56,7 +57,7 @@ impl Replicas {
                 let query = query.clone();
                 move || scan_page(&sources, &query)
             };
-            let (partition, error) = match permit.run(read).await? {
+            let (partition, error) = match call.waits.during(Wait::Disk, permit.run(read)).await? {
                 Err((_, kv::StateError::Storage(storage::Error::ViewExpired { .. }))) => continue,
                 Err((partition, error)) => (partition, self.read_error(partition, &error)),
                 // Check the ranges after the read, because a partition may delete the records of keys that it no longer holds.
@@ -90,9 +91,10 @@ impl Source {
         partition: PartitionId,
         generation: u64,
         query: &ScanQuery,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Source> {
-        let (replica, keyspace) = replicas.readable_replica(partition, query.consistency, deadline).await?;
+        let confirmed = replicas.readable_replica(partition, query.consistency, call.deadline);
+        let (replica, keyspace) = call.waits.during(Wait::Replication, confirmed).await?;
         replicas.check_complete(partition, &replica)?;
         let range = replica.totals.assignment().filter(|range| range.generation == generation);
         let range = range.ok_or_else(|| replicas.view.moved_error(partition, [].iter()))?;
@@ -102,8 +104,9 @@ impl Source {
         }];
         let cleared = match query.consistency {
             Consistency::Linearizable => {
+                let _waiting = call.waits.begin(Wait::Lock);
                 replicas
-                    .await_locks(partition, (&replica, &keyspace), Wanted::Ranges(&keys), deadline)
+                    .await_locks(partition, (&replica, &keyspace), Wanted::Ranges(&keys), call.deadline)
                     .await?
             }
             Consistency::Stale => Cleared::default(),

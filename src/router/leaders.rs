@@ -20,6 +20,7 @@ use crate::replicas::{ClusterView, Replicas};
 use crate::request::{Attempt, Deadline, Routed};
 use crate::transport::{Kind, Leader};
 use crate::types::{GroupId, NodeId, PartitionId};
+use crate::waits::Wait;
 
 /// Maximum number of concurrent calls. Each call holds a permit, so that a shutdown can wait until all calls have
 /// finished.
@@ -87,6 +88,7 @@ impl Leaders {
                 return Err(error);
             }
             previous = Some(error);
+            let _waiting = call.waits.begin(Wait::Replication);
             tokio::time::sleep(PAUSE).await;
         }
     }

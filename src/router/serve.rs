@@ -25,6 +25,7 @@ use crate::proto::v1::TxnResponse;
 use crate::request::{Attempt, Consistency, Deadline};
 use crate::transport::Kind;
 use crate::types::{GroupId, PartitionId};
+use crate::waits::Waits;
 
 /// The parts above the router.
 pub trait NodeHandler: Sync {
@@ -49,6 +50,7 @@ impl PeerService {
         message: Bytes,
         connection: &Share,
         deadlines: Deadlines,
+        waits: Arc<Waits>,
         node: &dyn NodeHandler,
     ) -> Result<(Bytes, Grant)> {
         let Router { view, peers, .. } = &*self.router;
@@ -75,6 +77,7 @@ impl PeerService {
         let mut call =
             Call::new(header.client.map_or(User::Node, User::Forwarded), share.clone(), deadlines.node);
         call.allowance = header.allowance;
+        call.waits = waits;
 
         let handled = match kind {
             Kind::Read => Either::Left(deadlines.read(self.handle(request, &call, node))),

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 use crate::api_txn::start;
 
 /// Returns one key of each of the node's four partitions. The last one is in the home of a transaction with all of them.
-fn spread_keys(node: &TestNode) -> [String; 4] {
+pub fn spread_keys(node: &TestNode) -> [String; 4] {
     let mut keys: Vec<String> = (0..64).map(|number| format!("key/{number}")).collect();
     keys.sort_by_key(|key| rushkv_protocol::partitioning::hash(key.as_bytes()));
     keys.dedup_by_key(|key| node.node.view.locate(key.as_bytes()).unwrap().1);

@@ -48,8 +48,10 @@ fn alices_token() -> TokenHash {
 /// Adds the user alice. Returns a node that has to forward her calls, and her login there.
 async fn follower_with_alice(nodes: &[TestNode]) -> (&Node, Option<Login>) {
     let (hash, root) = (alices_token(), Actor::local(0));
-    let add =
-        UserChange::Add { rules: rules(), token: Some(Token { hash, created_at: 1, expires_at: None }) };
+    let add = UserChange::Add {
+        rules: rules(),
+        token: Some(Token { hash, created_at: 1, expires_at: None, is_declared: false }),
+    };
     nodes[0].node.users.change_user("alice", add, &root, after(30_000)).await.unwrap();
     let leader = nodes[0].node.status.cluster_info().await.unwrap().partitions[0].leader.clone();
     assert!(!leader.is_empty());

@@ -16,6 +16,7 @@ mod api_watch;
 mod config_load;
 mod forwarded_users;
 mod node;
+mod quotas;
 mod readme;
 mod tidy;
 mod work_budget;

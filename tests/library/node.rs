@@ -115,7 +115,7 @@ async fn a_restarted_node_knows_tokens_before_its_first_call() {
     let hash = TokenHash::from_bytes([7; 32]);
     let node = open(dir.path(), Kind::Fjall).await;
     ready(&node).await;
-    let token = Some(Token { hash, created_at: 1, expires_at: None });
+    let token = Some(Token { hash, created_at: 1, expires_at: None, is_declared: false });
     let add = UserChange::Add { rules: Rules::default(), token };
     assert_eq!(
         node.users.change_user("app", add, &rushkv::meta::Actor::local(0), soon()).await,

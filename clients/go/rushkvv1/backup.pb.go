@@ -83,8 +83,10 @@ type Cut struct {
 	CaHashes [][]byte `protobuf:"bytes,7,rep,name=ca_hashes,json=caHashes,proto3" json:"ca_hashes,omitempty"`
 	// Increases with each change of the members, users or settings, and with each reported backup. It orders the cuts whose
 	// partitions have the same revisions.
-	MetadataRevision uint64          `protobuf:"varint,8,opt,name=metadata_revision,json=metadataRevision,proto3" json:"metadata_revision,omitempty"`
-	Targets          []*BackupTarget `protobuf:"bytes,9,rep,name=targets,proto3" json:"targets,omitempty"`
+	MetadataRevision uint64            `protobuf:"varint,8,opt,name=metadata_revision,json=metadataRevision,proto3" json:"metadata_revision,omitempty"`
+	Targets          []*BackupTarget   `protobuf:"bytes,9,rep,name=targets,proto3" json:"targets,omitempty"`
+	Revocations      *SavedRevocations `protobuf:"bytes,10,opt,name=revocations,proto3" json:"revocations,omitempty"`
+	Quotas           []*Quota          `protobuf:"bytes,11,rep,name=quotas,proto3" json:"quotas,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -178,6 +180,20 @@ func (x *Cut) GetMetadataRevision() uint64 {
 func (x *Cut) GetTargets() []*BackupTarget {
 	if x != nil {
 		return x.Targets
+	}
+	return nil
+}
+
+func (x *Cut) GetRevocations() *SavedRevocations {
+	if x != nil {
+		return x.Revocations
+	}
+	return nil
+}
+
+func (x *Cut) GetQuotas() []*Quota {
+	if x != nil {
+		return x.Quotas
 	}
 	return nil
 }
@@ -436,8 +452,10 @@ type SavedToken struct {
 	// Both in milliseconds since the Unix epoch.
 	CreatedAtUnixMs uint64  `protobuf:"varint,2,opt,name=created_at_unix_ms,json=createdAtUnixMs,proto3" json:"created_at_unix_ms,omitempty"`
 	ExpiresAtUnixMs *uint64 `protobuf:"varint,3,opt,name=expires_at_unix_ms,json=expiresAtUnixMs,proto3,oneof" json:"expires_at_unix_ms,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Whether Users.ApplyUsers has named the token.
+	IsDeclared    bool `protobuf:"varint,4,opt,name=is_declared,json=isDeclared,proto3" json:"is_declared,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SavedToken) Reset() {
@@ -491,6 +509,66 @@ func (x *SavedToken) GetExpiresAtUnixMs() uint64 {
 	return 0
 }
 
+func (x *SavedToken) GetIsDeclared() bool {
+	if x != nil {
+		return x.IsDeclared
+	}
+	return false
+}
+
+// Revoked and expired tokens, oldest first. Each is the first 8 bytes of its hash, as a big-endian number.
+type SavedRevocations struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Declared      []uint64               `protobuf:"varint,1,rep,packed,name=declared,proto3" json:"declared,omitempty"`
+	Others        []uint64               `protobuf:"varint,2,rep,packed,name=others,proto3" json:"others,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SavedRevocations) Reset() {
+	*x = SavedRevocations{}
+	mi := &file_rushkv_v1_backup_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SavedRevocations) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SavedRevocations) ProtoMessage() {}
+
+func (x *SavedRevocations) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_backup_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SavedRevocations.ProtoReflect.Descriptor instead.
+func (*SavedRevocations) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *SavedRevocations) GetDeclared() []uint64 {
+	if x != nil {
+		return x.Declared
+	}
+	return nil
+}
+
+func (x *SavedRevocations) GetOthers() []uint64 {
+	if x != nil {
+		return x.Others
+	}
+	return nil
+}
+
 // The new stored record of a key, or its removal.
 type Change struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -516,7 +594,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[6]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -528,7 +606,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[6]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -541,7 +619,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{6}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Change) GetKind() EventKind {
@@ -639,7 +717,7 @@ type CopyPosition struct {
 
 func (x *CopyPosition) Reset() {
 	*x = CopyPosition{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[7]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -651,7 +729,7 @@ func (x *CopyPosition) String() string {
 func (*CopyPosition) ProtoMessage() {}
 
 func (x *CopyPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[7]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -664,7 +742,7 @@ func (x *CopyPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyPosition.ProtoReflect.Descriptor instead.
 func (*CopyPosition) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{7}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CopyPosition) GetClusterId() string {
@@ -722,7 +800,7 @@ type ReadChangesRequest struct {
 
 func (x *ReadChangesRequest) Reset() {
 	*x = ReadChangesRequest{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[8]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -734,7 +812,7 @@ func (x *ReadChangesRequest) String() string {
 func (*ReadChangesRequest) ProtoMessage() {}
 
 func (x *ReadChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[8]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -747,7 +825,7 @@ func (x *ReadChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadChangesRequest.ProtoReflect.Descriptor instead.
 func (*ReadChangesRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{8}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ReadChangesRequest) GetPosition() *CopyPosition {
@@ -787,7 +865,7 @@ type ReadChangesResponse struct {
 
 func (x *ReadChangesResponse) Reset() {
 	*x = ReadChangesResponse{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[9]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -799,7 +877,7 @@ func (x *ReadChangesResponse) String() string {
 func (*ReadChangesResponse) ProtoMessage() {}
 
 func (x *ReadChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[9]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -812,7 +890,7 @@ func (x *ReadChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadChangesResponse.ProtoReflect.Descriptor instead.
 func (*ReadChangesResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{9}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ReadChangesResponse) GetChanges() []*Change {
@@ -857,7 +935,7 @@ type LeaseTargetRequest struct {
 
 func (x *LeaseTargetRequest) Reset() {
 	*x = LeaseTargetRequest{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[10]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -869,7 +947,7 @@ func (x *LeaseTargetRequest) String() string {
 func (*LeaseTargetRequest) ProtoMessage() {}
 
 func (x *LeaseTargetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[10]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -882,7 +960,7 @@ func (x *LeaseTargetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseTargetRequest.ProtoReflect.Descriptor instead.
 func (*LeaseTargetRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{10}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LeaseTargetRequest) GetTarget() uint32 {
@@ -921,7 +999,7 @@ type LeaseTargetResponse struct {
 
 func (x *LeaseTargetResponse) Reset() {
 	*x = LeaseTargetResponse{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[11]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -933,7 +1011,7 @@ func (x *LeaseTargetResponse) String() string {
 func (*LeaseTargetResponse) ProtoMessage() {}
 
 func (x *LeaseTargetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[11]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -946,7 +1024,7 @@ func (x *LeaseTargetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseTargetResponse.ProtoReflect.Descriptor instead.
 func (*LeaseTargetResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{11}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{12}
 }
 
 type ReportBackupRequest struct {
@@ -967,7 +1045,7 @@ type ReportBackupRequest struct {
 
 func (x *ReportBackupRequest) Reset() {
 	*x = ReportBackupRequest{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[12]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -979,7 +1057,7 @@ func (x *ReportBackupRequest) String() string {
 func (*ReportBackupRequest) ProtoMessage() {}
 
 func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[12]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -992,7 +1070,7 @@ func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupRequest.ProtoReflect.Descriptor instead.
 func (*ReportBackupRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{12}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ReportBackupRequest) GetClusterId() string {
@@ -1072,7 +1150,7 @@ type VerifiedPoint struct {
 
 func (x *VerifiedPoint) Reset() {
 	*x = VerifiedPoint{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[13]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1084,7 +1162,7 @@ func (x *VerifiedPoint) String() string {
 func (*VerifiedPoint) ProtoMessage() {}
 
 func (x *VerifiedPoint) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[13]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1097,7 +1175,7 @@ func (x *VerifiedPoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifiedPoint.ProtoReflect.Descriptor instead.
 func (*VerifiedPoint) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{13}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *VerifiedPoint) GetPoint() string {
@@ -1129,7 +1207,7 @@ type ReportBackupResponse struct {
 
 func (x *ReportBackupResponse) Reset() {
 	*x = ReportBackupResponse{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[14]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1141,7 +1219,7 @@ func (x *ReportBackupResponse) String() string {
 func (*ReportBackupResponse) ProtoMessage() {}
 
 func (x *ReportBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[14]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1154,7 +1232,7 @@ func (x *ReportBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupResponse.ProtoReflect.Descriptor instead.
 func (*ReportBackupResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{14}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{15}
 }
 
 // What a restore needs to resume with the same result.
@@ -1177,7 +1255,7 @@ type Restore struct {
 
 func (x *Restore) Reset() {
 	*x = Restore{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[15]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1189,7 +1267,7 @@ func (x *Restore) String() string {
 func (*Restore) ProtoMessage() {}
 
 func (x *Restore) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[15]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1202,7 +1280,7 @@ func (x *Restore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Restore.ProtoReflect.Descriptor instead.
 func (*Restore) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{15}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Restore) GetId() uint64 {
@@ -1260,7 +1338,7 @@ type BeginRestoreRequest struct {
 
 func (x *BeginRestoreRequest) Reset() {
 	*x = BeginRestoreRequest{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[16]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1272,7 +1350,7 @@ func (x *BeginRestoreRequest) String() string {
 func (*BeginRestoreRequest) ProtoMessage() {}
 
 func (x *BeginRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[16]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1285,7 +1363,7 @@ func (x *BeginRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginRestoreRequest.ProtoReflect.Descriptor instead.
 func (*BeginRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{16}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *BeginRestoreRequest) GetRestore() *Restore {
@@ -1313,7 +1391,7 @@ type BeginRestoreResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The restore that is in progress, if there is one.
 	Restore *Restore `protobuf:"bytes,1,opt,name=restore,proto3" json:"restore,omitempty"`
-	// The state of this cluster, without the tokens of its users.
+	// The state of this cluster, with only the first 8 bytes of the hash of each token.
 	Cluster *Cut `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	// The nodes that have responded. Only after a dry run.
 	Nodes         []*NodeRoom `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`
@@ -1323,7 +1401,7 @@ type BeginRestoreResponse struct {
 
 func (x *BeginRestoreResponse) Reset() {
 	*x = BeginRestoreResponse{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[17]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1335,7 +1413,7 @@ func (x *BeginRestoreResponse) String() string {
 func (*BeginRestoreResponse) ProtoMessage() {}
 
 func (x *BeginRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[17]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1348,7 +1426,7 @@ func (x *BeginRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginRestoreResponse.ProtoReflect.Descriptor instead.
 func (*BeginRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{17}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *BeginRestoreResponse) GetRestore() *Restore {
@@ -1386,7 +1464,7 @@ type NodeRoom struct {
 
 func (x *NodeRoom) Reset() {
 	*x = NodeRoom{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[18]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1398,7 +1476,7 @@ func (x *NodeRoom) String() string {
 func (*NodeRoom) ProtoMessage() {}
 
 func (x *NodeRoom) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[18]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1411,7 +1489,7 @@ func (x *NodeRoom) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRoom.ProtoReflect.Descriptor instead.
 func (*NodeRoom) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{18}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *NodeRoom) GetNode() string {
@@ -1454,7 +1532,7 @@ type ClearPartitionRequest struct {
 
 func (x *ClearPartitionRequest) Reset() {
 	*x = ClearPartitionRequest{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[19]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1466,7 +1544,7 @@ func (x *ClearPartitionRequest) String() string {
 func (*ClearPartitionRequest) ProtoMessage() {}
 
 func (x *ClearPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[19]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1479,7 +1557,7 @@ func (x *ClearPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearPartitionRequest.ProtoReflect.Descriptor instead.
 func (*ClearPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{19}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ClearPartitionRequest) GetPartition() uint32 {
@@ -1513,7 +1591,7 @@ type ClearPartitionResponse struct {
 
 func (x *ClearPartitionResponse) Reset() {
 	*x = ClearPartitionResponse{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[20]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1525,7 +1603,7 @@ func (x *ClearPartitionResponse) String() string {
 func (*ClearPartitionResponse) ProtoMessage() {}
 
 func (x *ClearPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[20]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1538,7 +1616,7 @@ func (x *ClearPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearPartitionResponse.ProtoReflect.Descriptor instead.
 func (*ClearPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{20}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ClearPartitionResponse) GetNextKey() []byte {
@@ -1566,7 +1644,7 @@ type ImportRecordsRequest struct {
 
 func (x *ImportRecordsRequest) Reset() {
 	*x = ImportRecordsRequest{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[21]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1578,7 +1656,7 @@ func (x *ImportRecordsRequest) String() string {
 func (*ImportRecordsRequest) ProtoMessage() {}
 
 func (x *ImportRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[21]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1591,7 +1669,7 @@ func (x *ImportRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportRecordsRequest.ProtoReflect.Descriptor instead.
 func (*ImportRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{21}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ImportRecordsRequest) GetPartition() uint32 {
@@ -1644,7 +1722,7 @@ type ImportRecordsResponse struct {
 
 func (x *ImportRecordsResponse) Reset() {
 	*x = ImportRecordsResponse{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[22]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1656,7 +1734,7 @@ func (x *ImportRecordsResponse) String() string {
 func (*ImportRecordsResponse) ProtoMessage() {}
 
 func (x *ImportRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[22]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1669,7 +1747,7 @@ func (x *ImportRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportRecordsResponse.ProtoReflect.Descriptor instead.
 func (*ImportRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{22}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{23}
 }
 
 type FinishRestoreRequest struct {
@@ -1681,14 +1759,18 @@ type FinishRestoreRequest struct {
 	// A user is skipped if its name is taken.
 	Users []*SavedUser `protobuf:"bytes,3,rep,name=users,proto3" json:"users,omitempty"`
 	// The settings "replicas" and "partitions" are ignored.
-	Settings      []*Setting `protobuf:"bytes,4,rep,name=settings,proto3" json:"settings,omitempty"`
+	Settings []*Setting `protobuf:"bytes,4,rep,name=settings,proto3" json:"settings,omitempty"`
+	// No user keeps or gets one of these tokens.
+	Revocations *SavedRevocations `protobuf:"bytes,5,opt,name=revocations,proto3" json:"revocations,omitempty"`
+	// A quota is skipped if its prefix has one.
+	Quotas        []*Quota `protobuf:"bytes,6,rep,name=quotas,proto3" json:"quotas,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FinishRestoreRequest) Reset() {
 	*x = FinishRestoreRequest{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[23]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1700,7 +1782,7 @@ func (x *FinishRestoreRequest) String() string {
 func (*FinishRestoreRequest) ProtoMessage() {}
 
 func (x *FinishRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[23]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1713,7 +1795,7 @@ func (x *FinishRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishRestoreRequest.ProtoReflect.Descriptor instead.
 func (*FinishRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{23}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FinishRestoreRequest) GetRestore() uint64 {
@@ -1744,6 +1826,20 @@ func (x *FinishRestoreRequest) GetSettings() []*Setting {
 	return nil
 }
 
+func (x *FinishRestoreRequest) GetRevocations() *SavedRevocations {
+	if x != nil {
+		return x.Revocations
+	}
+	return nil
+}
+
+func (x *FinishRestoreRequest) GetQuotas() []*Quota {
+	if x != nil {
+		return x.Quotas
+	}
+	return nil
+}
+
 type FinishRestoreResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1752,7 +1848,7 @@ type FinishRestoreResponse struct {
 
 func (x *FinishRestoreResponse) Reset() {
 	*x = FinishRestoreResponse{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[24]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1764,7 +1860,7 @@ func (x *FinishRestoreResponse) String() string {
 func (*FinishRestoreResponse) ProtoMessage() {}
 
 func (x *FinishRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[24]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1777,16 +1873,16 @@ func (x *FinishRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishRestoreResponse.ProtoReflect.Descriptor instead.
 func (*FinishRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{24}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{25}
 }
 
 var File_rushkv_v1_backup_proto protoreflect.FileDescriptor
 
 const file_rushkv_v1_backup_proto_rawDesc = "" +
 	"\n" +
-	"\x16rushkv/v1/backup.proto\x12\trushkv.v1\x1a\x17rushkv/v1/cluster.proto\x1a\x12rushkv/v1/kv.proto\")\n" +
+	"\x16rushkv/v1/backup.proto\x12\trushkv.v1\x1a\x17rushkv/v1/cluster.proto\x1a\x12rushkv/v1/kv.proto\x1a\x15rushkv/v1/usage.proto\")\n" +
 	"\x0eTakeCutRequest\x12\x17\n" +
-	"\adry_run\x18\x01 \x01(\bR\x06dryRun\"\xf4\x02\n" +
+	"\adry_run\x18\x01 \x01(\bR\x06dryRun\"\xdd\x03\n" +
 	"\x03Cut\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
@@ -1800,7 +1896,10 @@ const file_rushkv_v1_backup_proto_rawDesc = "" +
 	"\bsettings\x18\x06 \x03(\v2\x12.rushkv.v1.SettingR\bsettings\x12\x1b\n" +
 	"\tca_hashes\x18\a \x03(\fR\bcaHashes\x12+\n" +
 	"\x11metadata_revision\x18\b \x01(\x04R\x10metadataRevision\x121\n" +
-	"\atargets\x18\t \x03(\v2\x17.rushkv.v1.BackupTargetR\atargets\"O\n" +
+	"\atargets\x18\t \x03(\v2\x17.rushkv.v1.BackupTargetR\atargets\x12=\n" +
+	"\vrevocations\x18\n" +
+	" \x01(\v2\x1b.rushkv.v1.SavedRevocationsR\vrevocations\x12(\n" +
+	"\x06quotas\x18\v \x03(\v2\x10.rushkv.v1.QuotaR\x06quotas\"O\n" +
 	"\fBackupTarget\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x19\n" +
 	"\burl_hash\x18\x02 \x01(\x06R\aurlHash\x12\x14\n" +
@@ -1824,13 +1923,18 @@ const file_rushkv_v1_backup_proto_rawDesc = "" +
 	"\tSavedUser\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05rules\x18\x02 \x03(\fR\x05rules\x12-\n" +
-	"\x06tokens\x18\x03 \x03(\v2\x15.rushkv.v1.SavedTokenR\x06tokens\"\x96\x01\n" +
+	"\x06tokens\x18\x03 \x03(\v2\x15.rushkv.v1.SavedTokenR\x06tokens\"\xb7\x01\n" +
 	"\n" +
 	"SavedToken\x12\x12\n" +
 	"\x04hash\x18\x01 \x01(\fR\x04hash\x12+\n" +
 	"\x12created_at_unix_ms\x18\x02 \x01(\x04R\x0fcreatedAtUnixMs\x120\n" +
-	"\x12expires_at_unix_ms\x18\x03 \x01(\x04H\x00R\x0fexpiresAtUnixMs\x88\x01\x01B\x15\n" +
-	"\x13_expires_at_unix_ms\"\xe0\x02\n" +
+	"\x12expires_at_unix_ms\x18\x03 \x01(\x04H\x00R\x0fexpiresAtUnixMs\x88\x01\x01\x12\x1f\n" +
+	"\vis_declared\x18\x04 \x01(\bR\n" +
+	"isDeclaredB\x15\n" +
+	"\x13_expires_at_unix_ms\"F\n" +
+	"\x10SavedRevocations\x12\x1a\n" +
+	"\bdeclared\x18\x01 \x03(\x04R\bdeclared\x12\x16\n" +
+	"\x06others\x18\x02 \x03(\x04R\x06others\"\xe0\x02\n" +
 	"\x06Change\x12(\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x14.rushkv.v1.EventKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1928,12 +2032,14 @@ const file_rushkv_v1_backup_proto_rawDesc = "" +
 	"\bposition\x18\x04 \x01(\fR\bposition\x12\x17\n" +
 	"\atime_ms\x18\x05 \x01(\x04R\x06timeMs\x12+\n" +
 	"\achanges\x18\x06 \x03(\v2\x11.rushkv.v1.ChangeR\achanges\"\x17\n" +
-	"\x15ImportRecordsResponse\"\xaa\x01\n" +
+	"\x15ImportRecordsResponse\"\x93\x02\n" +
 	"\x14FinishRestoreRequest\x12\x18\n" +
 	"\arestore\x18\x01 \x01(\x06R\arestore\x12\x1c\n" +
 	"\tancestors\x18\x02 \x03(\tR\tancestors\x12*\n" +
 	"\x05users\x18\x03 \x03(\v2\x14.rushkv.v1.SavedUserR\x05users\x12.\n" +
-	"\bsettings\x18\x04 \x03(\v2\x12.rushkv.v1.SettingR\bsettings\"\x17\n" +
+	"\bsettings\x18\x04 \x03(\v2\x12.rushkv.v1.SettingR\bsettings\x12=\n" +
+	"\vrevocations\x18\x05 \x01(\v2\x1b.rushkv.v1.SavedRevocationsR\vrevocations\x12(\n" +
+	"\x06quotas\x18\x06 \x03(\v2\x10.rushkv.v1.QuotaR\x06quotas\"\x17\n" +
 	"\x15FinishRestoreResponse2\xfb\x04\n" +
 	"\x06Backup\x124\n" +
 	"\aTakeCut\x12\x19.rushkv.v1.TakeCutRequest\x1a\x0e.rushkv.v1.Cut\x12L\n" +
@@ -1958,7 +2064,7 @@ func file_rushkv_v1_backup_proto_rawDescGZIP() []byte {
 	return file_rushkv_v1_backup_proto_rawDescData
 }
 
-var file_rushkv_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_rushkv_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_rushkv_v1_backup_proto_goTypes = []any{
 	(*TakeCutRequest)(nil),         // 0: rushkv.v1.TakeCutRequest
 	(*Cut)(nil),                    // 1: rushkv.v1.Cut
@@ -1966,68 +2072,74 @@ var file_rushkv_v1_backup_proto_goTypes = []any{
 	(*PartitionState)(nil),         // 3: rushkv.v1.PartitionState
 	(*SavedUser)(nil),              // 4: rushkv.v1.SavedUser
 	(*SavedToken)(nil),             // 5: rushkv.v1.SavedToken
-	(*Change)(nil),                 // 6: rushkv.v1.Change
-	(*CopyPosition)(nil),           // 7: rushkv.v1.CopyPosition
-	(*ReadChangesRequest)(nil),     // 8: rushkv.v1.ReadChangesRequest
-	(*ReadChangesResponse)(nil),    // 9: rushkv.v1.ReadChangesResponse
-	(*LeaseTargetRequest)(nil),     // 10: rushkv.v1.LeaseTargetRequest
-	(*LeaseTargetResponse)(nil),    // 11: rushkv.v1.LeaseTargetResponse
-	(*ReportBackupRequest)(nil),    // 12: rushkv.v1.ReportBackupRequest
-	(*VerifiedPoint)(nil),          // 13: rushkv.v1.VerifiedPoint
-	(*ReportBackupResponse)(nil),   // 14: rushkv.v1.ReportBackupResponse
-	(*Restore)(nil),                // 15: rushkv.v1.Restore
-	(*BeginRestoreRequest)(nil),    // 16: rushkv.v1.BeginRestoreRequest
-	(*BeginRestoreResponse)(nil),   // 17: rushkv.v1.BeginRestoreResponse
-	(*NodeRoom)(nil),               // 18: rushkv.v1.NodeRoom
-	(*ClearPartitionRequest)(nil),  // 19: rushkv.v1.ClearPartitionRequest
-	(*ClearPartitionResponse)(nil), // 20: rushkv.v1.ClearPartitionResponse
-	(*ImportRecordsRequest)(nil),   // 21: rushkv.v1.ImportRecordsRequest
-	(*ImportRecordsResponse)(nil),  // 22: rushkv.v1.ImportRecordsResponse
-	(*FinishRestoreRequest)(nil),   // 23: rushkv.v1.FinishRestoreRequest
-	(*FinishRestoreResponse)(nil),  // 24: rushkv.v1.FinishRestoreResponse
-	(*Setting)(nil),                // 25: rushkv.v1.Setting
-	(EventKind)(0),                 // 26: rushkv.v1.EventKind
+	(*SavedRevocations)(nil),       // 6: rushkv.v1.SavedRevocations
+	(*Change)(nil),                 // 7: rushkv.v1.Change
+	(*CopyPosition)(nil),           // 8: rushkv.v1.CopyPosition
+	(*ReadChangesRequest)(nil),     // 9: rushkv.v1.ReadChangesRequest
+	(*ReadChangesResponse)(nil),    // 10: rushkv.v1.ReadChangesResponse
+	(*LeaseTargetRequest)(nil),     // 11: rushkv.v1.LeaseTargetRequest
+	(*LeaseTargetResponse)(nil),    // 12: rushkv.v1.LeaseTargetResponse
+	(*ReportBackupRequest)(nil),    // 13: rushkv.v1.ReportBackupRequest
+	(*VerifiedPoint)(nil),          // 14: rushkv.v1.VerifiedPoint
+	(*ReportBackupResponse)(nil),   // 15: rushkv.v1.ReportBackupResponse
+	(*Restore)(nil),                // 16: rushkv.v1.Restore
+	(*BeginRestoreRequest)(nil),    // 17: rushkv.v1.BeginRestoreRequest
+	(*BeginRestoreResponse)(nil),   // 18: rushkv.v1.BeginRestoreResponse
+	(*NodeRoom)(nil),               // 19: rushkv.v1.NodeRoom
+	(*ClearPartitionRequest)(nil),  // 20: rushkv.v1.ClearPartitionRequest
+	(*ClearPartitionResponse)(nil), // 21: rushkv.v1.ClearPartitionResponse
+	(*ImportRecordsRequest)(nil),   // 22: rushkv.v1.ImportRecordsRequest
+	(*ImportRecordsResponse)(nil),  // 23: rushkv.v1.ImportRecordsResponse
+	(*FinishRestoreRequest)(nil),   // 24: rushkv.v1.FinishRestoreRequest
+	(*FinishRestoreResponse)(nil),  // 25: rushkv.v1.FinishRestoreResponse
+	(*Setting)(nil),                // 26: rushkv.v1.Setting
+	(*Quota)(nil),                  // 27: rushkv.v1.Quota
+	(EventKind)(0),                 // 28: rushkv.v1.EventKind
 }
 var file_rushkv_v1_backup_proto_depIdxs = []int32{
 	3,  // 0: rushkv.v1.Cut.partitions:type_name -> rushkv.v1.PartitionState
 	4,  // 1: rushkv.v1.Cut.users:type_name -> rushkv.v1.SavedUser
-	25, // 2: rushkv.v1.Cut.settings:type_name -> rushkv.v1.Setting
+	26, // 2: rushkv.v1.Cut.settings:type_name -> rushkv.v1.Setting
 	2,  // 3: rushkv.v1.Cut.targets:type_name -> rushkv.v1.BackupTarget
-	5,  // 4: rushkv.v1.SavedUser.tokens:type_name -> rushkv.v1.SavedToken
-	26, // 5: rushkv.v1.Change.kind:type_name -> rushkv.v1.EventKind
-	7,  // 6: rushkv.v1.ReadChangesRequest.position:type_name -> rushkv.v1.CopyPosition
-	6,  // 7: rushkv.v1.ReadChangesResponse.changes:type_name -> rushkv.v1.Change
-	6,  // 8: rushkv.v1.ReadChangesResponse.page:type_name -> rushkv.v1.Change
-	7,  // 9: rushkv.v1.ReadChangesResponse.next:type_name -> rushkv.v1.CopyPosition
-	13, // 10: rushkv.v1.ReportBackupRequest.verified:type_name -> rushkv.v1.VerifiedPoint
-	15, // 11: rushkv.v1.BeginRestoreRequest.restore:type_name -> rushkv.v1.Restore
-	15, // 12: rushkv.v1.BeginRestoreResponse.restore:type_name -> rushkv.v1.Restore
-	1,  // 13: rushkv.v1.BeginRestoreResponse.cluster:type_name -> rushkv.v1.Cut
-	18, // 14: rushkv.v1.BeginRestoreResponse.nodes:type_name -> rushkv.v1.NodeRoom
-	6,  // 15: rushkv.v1.ImportRecordsRequest.changes:type_name -> rushkv.v1.Change
-	4,  // 16: rushkv.v1.FinishRestoreRequest.users:type_name -> rushkv.v1.SavedUser
-	25, // 17: rushkv.v1.FinishRestoreRequest.settings:type_name -> rushkv.v1.Setting
-	0,  // 18: rushkv.v1.Backup.TakeCut:input_type -> rushkv.v1.TakeCutRequest
-	8,  // 19: rushkv.v1.Backup.ReadChanges:input_type -> rushkv.v1.ReadChangesRequest
-	10, // 20: rushkv.v1.Backup.LeaseTarget:input_type -> rushkv.v1.LeaseTargetRequest
-	12, // 21: rushkv.v1.Backup.ReportBackup:input_type -> rushkv.v1.ReportBackupRequest
-	16, // 22: rushkv.v1.Backup.BeginRestore:input_type -> rushkv.v1.BeginRestoreRequest
-	19, // 23: rushkv.v1.Backup.ClearPartition:input_type -> rushkv.v1.ClearPartitionRequest
-	21, // 24: rushkv.v1.Backup.ImportRecords:input_type -> rushkv.v1.ImportRecordsRequest
-	23, // 25: rushkv.v1.Backup.FinishRestore:input_type -> rushkv.v1.FinishRestoreRequest
-	1,  // 26: rushkv.v1.Backup.TakeCut:output_type -> rushkv.v1.Cut
-	9,  // 27: rushkv.v1.Backup.ReadChanges:output_type -> rushkv.v1.ReadChangesResponse
-	11, // 28: rushkv.v1.Backup.LeaseTarget:output_type -> rushkv.v1.LeaseTargetResponse
-	14, // 29: rushkv.v1.Backup.ReportBackup:output_type -> rushkv.v1.ReportBackupResponse
-	17, // 30: rushkv.v1.Backup.BeginRestore:output_type -> rushkv.v1.BeginRestoreResponse
-	20, // 31: rushkv.v1.Backup.ClearPartition:output_type -> rushkv.v1.ClearPartitionResponse
-	22, // 32: rushkv.v1.Backup.ImportRecords:output_type -> rushkv.v1.ImportRecordsResponse
-	24, // 33: rushkv.v1.Backup.FinishRestore:output_type -> rushkv.v1.FinishRestoreResponse
-	26, // [26:34] is the sub-list for method output_type
-	18, // [18:26] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	6,  // 4: rushkv.v1.Cut.revocations:type_name -> rushkv.v1.SavedRevocations
+	27, // 5: rushkv.v1.Cut.quotas:type_name -> rushkv.v1.Quota
+	5,  // 6: rushkv.v1.SavedUser.tokens:type_name -> rushkv.v1.SavedToken
+	28, // 7: rushkv.v1.Change.kind:type_name -> rushkv.v1.EventKind
+	8,  // 8: rushkv.v1.ReadChangesRequest.position:type_name -> rushkv.v1.CopyPosition
+	7,  // 9: rushkv.v1.ReadChangesResponse.changes:type_name -> rushkv.v1.Change
+	7,  // 10: rushkv.v1.ReadChangesResponse.page:type_name -> rushkv.v1.Change
+	8,  // 11: rushkv.v1.ReadChangesResponse.next:type_name -> rushkv.v1.CopyPosition
+	14, // 12: rushkv.v1.ReportBackupRequest.verified:type_name -> rushkv.v1.VerifiedPoint
+	16, // 13: rushkv.v1.BeginRestoreRequest.restore:type_name -> rushkv.v1.Restore
+	16, // 14: rushkv.v1.BeginRestoreResponse.restore:type_name -> rushkv.v1.Restore
+	1,  // 15: rushkv.v1.BeginRestoreResponse.cluster:type_name -> rushkv.v1.Cut
+	19, // 16: rushkv.v1.BeginRestoreResponse.nodes:type_name -> rushkv.v1.NodeRoom
+	7,  // 17: rushkv.v1.ImportRecordsRequest.changes:type_name -> rushkv.v1.Change
+	4,  // 18: rushkv.v1.FinishRestoreRequest.users:type_name -> rushkv.v1.SavedUser
+	26, // 19: rushkv.v1.FinishRestoreRequest.settings:type_name -> rushkv.v1.Setting
+	6,  // 20: rushkv.v1.FinishRestoreRequest.revocations:type_name -> rushkv.v1.SavedRevocations
+	27, // 21: rushkv.v1.FinishRestoreRequest.quotas:type_name -> rushkv.v1.Quota
+	0,  // 22: rushkv.v1.Backup.TakeCut:input_type -> rushkv.v1.TakeCutRequest
+	9,  // 23: rushkv.v1.Backup.ReadChanges:input_type -> rushkv.v1.ReadChangesRequest
+	11, // 24: rushkv.v1.Backup.LeaseTarget:input_type -> rushkv.v1.LeaseTargetRequest
+	13, // 25: rushkv.v1.Backup.ReportBackup:input_type -> rushkv.v1.ReportBackupRequest
+	17, // 26: rushkv.v1.Backup.BeginRestore:input_type -> rushkv.v1.BeginRestoreRequest
+	20, // 27: rushkv.v1.Backup.ClearPartition:input_type -> rushkv.v1.ClearPartitionRequest
+	22, // 28: rushkv.v1.Backup.ImportRecords:input_type -> rushkv.v1.ImportRecordsRequest
+	24, // 29: rushkv.v1.Backup.FinishRestore:input_type -> rushkv.v1.FinishRestoreRequest
+	1,  // 30: rushkv.v1.Backup.TakeCut:output_type -> rushkv.v1.Cut
+	10, // 31: rushkv.v1.Backup.ReadChanges:output_type -> rushkv.v1.ReadChangesResponse
+	12, // 32: rushkv.v1.Backup.LeaseTarget:output_type -> rushkv.v1.LeaseTargetResponse
+	15, // 33: rushkv.v1.Backup.ReportBackup:output_type -> rushkv.v1.ReportBackupResponse
+	18, // 34: rushkv.v1.Backup.BeginRestore:output_type -> rushkv.v1.BeginRestoreResponse
+	21, // 35: rushkv.v1.Backup.ClearPartition:output_type -> rushkv.v1.ClearPartitionResponse
+	23, // 36: rushkv.v1.Backup.ImportRecords:output_type -> rushkv.v1.ImportRecordsResponse
+	25, // 37: rushkv.v1.Backup.FinishRestore:output_type -> rushkv.v1.FinishRestoreResponse
+	30, // [30:38] is the sub-list for method output_type
+	22, // [22:30] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_rushkv_v1_backup_proto_init() }
@@ -2037,20 +2149,21 @@ func file_rushkv_v1_backup_proto_init() {
 	}
 	file_rushkv_v1_cluster_proto_init()
 	file_rushkv_v1_kv_proto_init()
+	file_rushkv_v1_usage_proto_init()
 	file_rushkv_v1_backup_proto_msgTypes[5].OneofWrappers = []any{}
-	file_rushkv_v1_backup_proto_msgTypes[7].OneofWrappers = []any{}
-	file_rushkv_v1_backup_proto_msgTypes[12].OneofWrappers = []any{
+	file_rushkv_v1_backup_proto_msgTypes[8].OneofWrappers = []any{}
+	file_rushkv_v1_backup_proto_msgTypes[13].OneofWrappers = []any{
 		(*ReportBackupRequest_Verified)(nil),
 		(*ReportBackupRequest_Problem)(nil),
 	}
-	file_rushkv_v1_backup_proto_msgTypes[20].OneofWrappers = []any{}
+	file_rushkv_v1_backup_proto_msgTypes[21].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_rushkv_v1_backup_proto_rawDesc), len(file_rushkv_v1_backup_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   25,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

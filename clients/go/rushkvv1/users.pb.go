@@ -573,7 +573,9 @@ type ChangeUserResponse struct {
 	OutdatedNodes []string `protobuf:"bytes,1,rep,name=outdated_nodes,json=outdatedNodes,proto3" json:"outdated_nodes,omitempty"`
 	// The value of RUSHKV_URL for clients, without a token: rushkv://HOST:PORT,HOST:PORT/?ca=HASH. Empty if the node does
 	// not use TLS.
-	ClusterUrl    string `protobuf:"bytes,2,opt,name=cluster_url,json=clusterUrl,proto3" json:"cluster_url,omitempty"`
+	ClusterUrl string `protobuf:"bytes,2,opt,name=cluster_url,json=clusterUrl,proto3" json:"cluster_url,omitempty"`
+	// Consequences that the caller may not expect, for people.
+	Warnings      []string `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -622,13 +624,21 @@ func (x *ChangeUserResponse) GetClusterUrl() string {
 	return ""
 }
 
+func (x *ChangeUserResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
 type ApplyUsersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Users []*DeclaredUser        `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`
-	// Remove the users that are not declared.
+	// Remove the users that are not declared. If quotas is set, remove the other quotas, too.
 	Prune bool `protobuf:"varint,2,opt,name=prune,proto3" json:"prune,omitempty"`
 	// Only return the differences.
-	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun        bool            `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	Quotas        *DeclaredQuotas `protobuf:"bytes,4,opt,name=quotas,proto3" json:"quotas,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -684,12 +694,63 @@ func (x *ApplyUsersRequest) GetDryRun() bool {
 	return false
 }
 
+func (x *ApplyUsersRequest) GetQuotas() *DeclaredQuotas {
+	if x != nil {
+		return x.Quotas
+	}
+	return nil
+}
+
+type DeclaredQuotas struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Quotas        []*Quota               `protobuf:"bytes,1,rep,name=quotas,proto3" json:"quotas,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeclaredQuotas) Reset() {
+	*x = DeclaredQuotas{}
+	mi := &file_rushkv_v1_users_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeclaredQuotas) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeclaredQuotas) ProtoMessage() {}
+
+func (x *DeclaredQuotas) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_users_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeclaredQuotas.ProtoReflect.Descriptor instead.
+func (*DeclaredQuotas) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *DeclaredQuotas) GetQuotas() []*Quota {
+	if x != nil {
+		return x.Quotas
+	}
+	return nil
+}
+
 type DeclaredUser struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// As in User.
 	Rules [][]byte `protobuf:"bytes,2,rep,name=rules,proto3" json:"rules,omitempty"`
-	// As in NewToken. These tokens do not expire.
+	// As in NewToken. New tokens do not expire.
 	TokenHashes   [][]byte `protobuf:"bytes,3,rep,name=token_hashes,json=tokenHashes,proto3" json:"token_hashes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -697,7 +758,7 @@ type DeclaredUser struct {
 
 func (x *DeclaredUser) Reset() {
 	*x = DeclaredUser{}
-	mi := &file_rushkv_v1_users_proto_msgTypes[12]
+	mi := &file_rushkv_v1_users_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -709,7 +770,7 @@ func (x *DeclaredUser) String() string {
 func (*DeclaredUser) ProtoMessage() {}
 
 func (x *DeclaredUser) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_users_proto_msgTypes[12]
+	mi := &file_rushkv_v1_users_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -722,7 +783,7 @@ func (x *DeclaredUser) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclaredUser.ProtoReflect.Descriptor instead.
 func (*DeclaredUser) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{12}
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DeclaredUser) GetName() string {
@@ -754,13 +815,15 @@ type ApplyUsersResponse struct {
 	UndeclaredUsers []string `protobuf:"bytes,2,rep,name=undeclared_users,json=undeclaredUsers,proto3" json:"undeclared_users,omitempty"`
 	// As in ChangeUserResponse.
 	OutdatedNodes []string `protobuf:"bytes,3,rep,name=outdated_nodes,json=outdatedNodes,proto3" json:"outdated_nodes,omitempty"`
+	// Where the result differs from the declaration because of a token that was revoked or expires, for people.
+	Warnings      []string `protobuf:"bytes,4,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ApplyUsersResponse) Reset() {
 	*x = ApplyUsersResponse{}
-	mi := &file_rushkv_v1_users_proto_msgTypes[13]
+	mi := &file_rushkv_v1_users_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -772,7 +835,7 @@ func (x *ApplyUsersResponse) String() string {
 func (*ApplyUsersResponse) ProtoMessage() {}
 
 func (x *ApplyUsersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_users_proto_msgTypes[13]
+	mi := &file_rushkv_v1_users_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -785,7 +848,7 @@ func (x *ApplyUsersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyUsersResponse.ProtoReflect.Descriptor instead.
 func (*ApplyUsersResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{13}
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ApplyUsersResponse) GetDifferences() []*UserDifference {
@@ -809,12 +872,21 @@ func (x *ApplyUsersResponse) GetOutdatedNodes() []string {
 	return nil
 }
 
+func (x *ApplyUsersResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
 type UserDifference struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	User  string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	// "add user", "remove user", "add rule", "remove rule", "add token", "revoke token" or "remove expiry".
+	// Empty for a quota.
+	User string `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
+	// "add user", "remove user", "add rule", "remove rule", "add token", "revoke token", "declare token" (the user
+	// had it before), "add quota", "raise quota", "lower quota" or "remove quota".
 	Action string `protobuf:"bytes,2,opt,name=action,proto3" json:"action,omitempty"`
-	// The rule, or the id of the token. Empty for the user itself.
+	// The rule, the id of the token, or the prefix and its limit. Empty for the user itself.
 	Subject       string `protobuf:"bytes,3,opt,name=subject,proto3" json:"subject,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -822,7 +894,7 @@ type UserDifference struct {
 
 func (x *UserDifference) Reset() {
 	*x = UserDifference{}
-	mi := &file_rushkv_v1_users_proto_msgTypes[14]
+	mi := &file_rushkv_v1_users_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -834,7 +906,7 @@ func (x *UserDifference) String() string {
 func (*UserDifference) ProtoMessage() {}
 
 func (x *UserDifference) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_users_proto_msgTypes[14]
+	mi := &file_rushkv_v1_users_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -847,7 +919,7 @@ func (x *UserDifference) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserDifference.ProtoReflect.Descriptor instead.
 func (*UserDifference) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{14}
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *UserDifference) GetUser() string {
@@ -879,7 +951,7 @@ type ListAuditLogRequest struct {
 
 func (x *ListAuditLogRequest) Reset() {
 	*x = ListAuditLogRequest{}
-	mi := &file_rushkv_v1_users_proto_msgTypes[15]
+	mi := &file_rushkv_v1_users_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -891,7 +963,7 @@ func (x *ListAuditLogRequest) String() string {
 func (*ListAuditLogRequest) ProtoMessage() {}
 
 func (x *ListAuditLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_users_proto_msgTypes[15]
+	mi := &file_rushkv_v1_users_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -904,7 +976,7 @@ func (x *ListAuditLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditLogRequest.ProtoReflect.Descriptor instead.
 func (*ListAuditLogRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{15}
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{16}
 }
 
 type ListAuditLogResponse struct {
@@ -916,7 +988,7 @@ type ListAuditLogResponse struct {
 
 func (x *ListAuditLogResponse) Reset() {
 	*x = ListAuditLogResponse{}
-	mi := &file_rushkv_v1_users_proto_msgTypes[16]
+	mi := &file_rushkv_v1_users_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -928,7 +1000,7 @@ func (x *ListAuditLogResponse) String() string {
 func (*ListAuditLogResponse) ProtoMessage() {}
 
 func (x *ListAuditLogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_users_proto_msgTypes[16]
+	mi := &file_rushkv_v1_users_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -941,7 +1013,7 @@ func (x *ListAuditLogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditLogResponse.ProtoReflect.Descriptor instead.
 func (*ListAuditLogResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{16}
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListAuditLogResponse) GetEntries() []*AuditEntry {
@@ -972,7 +1044,7 @@ type AuditEntry struct {
 
 func (x *AuditEntry) Reset() {
 	*x = AuditEntry{}
-	mi := &file_rushkv_v1_users_proto_msgTypes[17]
+	mi := &file_rushkv_v1_users_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -984,7 +1056,7 @@ func (x *AuditEntry) String() string {
 func (*AuditEntry) ProtoMessage() {}
 
 func (x *AuditEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_users_proto_msgTypes[17]
+	mi := &file_rushkv_v1_users_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -997,7 +1069,7 @@ func (x *AuditEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditEntry.ProtoReflect.Descriptor instead.
 func (*AuditEntry) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{17}
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *AuditEntry) GetAtUnixMs() uint64 {
@@ -1046,7 +1118,7 @@ var File_rushkv_v1_users_proto protoreflect.FileDescriptor
 
 const file_rushkv_v1_users_proto_rawDesc = "" +
 	"\n" +
-	"\x15rushkv/v1/users.proto\x12\trushkv.v1\"Z\n" +
+	"\x15rushkv/v1/users.proto\x12\trushkv.v1\x1a\x15rushkv/v1/usage.proto\"Z\n" +
 	"\x04User\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05rules\x18\x02 \x03(\fR\x05rules\x12(\n" +
@@ -1078,23 +1150,28 @@ const file_rushkv_v1_users_proto_rawDesc = "" +
 	"\x0e_others_ttl_ms\">\n" +
 	"\x12RevokeTokenRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n" +
-	"\x05token\x18\x02 \x01(\tR\x05token\"\\\n" +
+	"\x05token\x18\x02 \x01(\tR\x05token\"x\n" +
 	"\x12ChangeUserResponse\x12%\n" +
 	"\x0eoutdated_nodes\x18\x01 \x03(\tR\routdatedNodes\x12\x1f\n" +
 	"\vcluster_url\x18\x02 \x01(\tR\n" +
-	"clusterUrl\"q\n" +
+	"clusterUrl\x12\x1a\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xa4\x01\n" +
 	"\x11ApplyUsersRequest\x12-\n" +
 	"\x05users\x18\x01 \x03(\v2\x17.rushkv.v1.DeclaredUserR\x05users\x12\x14\n" +
 	"\x05prune\x18\x02 \x01(\bR\x05prune\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"[\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x121\n" +
+	"\x06quotas\x18\x04 \x01(\v2\x19.rushkv.v1.DeclaredQuotasR\x06quotas\":\n" +
+	"\x0eDeclaredQuotas\x12(\n" +
+	"\x06quotas\x18\x01 \x03(\v2\x10.rushkv.v1.QuotaR\x06quotas\"[\n" +
 	"\fDeclaredUser\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05rules\x18\x02 \x03(\fR\x05rules\x12!\n" +
-	"\ftoken_hashes\x18\x03 \x03(\fR\vtokenHashes\"\xa3\x01\n" +
+	"\ftoken_hashes\x18\x03 \x03(\fR\vtokenHashes\"\xbf\x01\n" +
 	"\x12ApplyUsersResponse\x12;\n" +
 	"\vdifferences\x18\x01 \x03(\v2\x19.rushkv.v1.UserDifferenceR\vdifferences\x12)\n" +
 	"\x10undeclared_users\x18\x02 \x03(\tR\x0fundeclaredUsers\x12%\n" +
-	"\x0eoutdated_nodes\x18\x03 \x03(\tR\routdatedNodes\"V\n" +
+	"\x0eoutdated_nodes\x18\x03 \x03(\tR\routdatedNodes\x12\x1a\n" +
+	"\bwarnings\x18\x04 \x03(\tR\bwarnings\"V\n" +
 	"\x0eUserDifference\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x16\n" +
 	"\x06action\x18\x02 \x01(\tR\x06action\x12\x18\n" +
@@ -1137,7 +1214,7 @@ func file_rushkv_v1_users_proto_rawDescGZIP() []byte {
 	return file_rushkv_v1_users_proto_rawDescData
 }
 
-var file_rushkv_v1_users_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_rushkv_v1_users_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_rushkv_v1_users_proto_goTypes = []any{
 	(*User)(nil),                 // 0: rushkv.v1.User
 	(*Token)(nil),                // 1: rushkv.v1.Token
@@ -1151,42 +1228,46 @@ var file_rushkv_v1_users_proto_goTypes = []any{
 	(*RevokeTokenRequest)(nil),   // 9: rushkv.v1.RevokeTokenRequest
 	(*ChangeUserResponse)(nil),   // 10: rushkv.v1.ChangeUserResponse
 	(*ApplyUsersRequest)(nil),    // 11: rushkv.v1.ApplyUsersRequest
-	(*DeclaredUser)(nil),         // 12: rushkv.v1.DeclaredUser
-	(*ApplyUsersResponse)(nil),   // 13: rushkv.v1.ApplyUsersResponse
-	(*UserDifference)(nil),       // 14: rushkv.v1.UserDifference
-	(*ListAuditLogRequest)(nil),  // 15: rushkv.v1.ListAuditLogRequest
-	(*ListAuditLogResponse)(nil), // 16: rushkv.v1.ListAuditLogResponse
-	(*AuditEntry)(nil),           // 17: rushkv.v1.AuditEntry
+	(*DeclaredQuotas)(nil),       // 12: rushkv.v1.DeclaredQuotas
+	(*DeclaredUser)(nil),         // 13: rushkv.v1.DeclaredUser
+	(*ApplyUsersResponse)(nil),   // 14: rushkv.v1.ApplyUsersResponse
+	(*UserDifference)(nil),       // 15: rushkv.v1.UserDifference
+	(*ListAuditLogRequest)(nil),  // 16: rushkv.v1.ListAuditLogRequest
+	(*ListAuditLogResponse)(nil), // 17: rushkv.v1.ListAuditLogResponse
+	(*AuditEntry)(nil),           // 18: rushkv.v1.AuditEntry
+	(*Quota)(nil),                // 19: rushkv.v1.Quota
 }
 var file_rushkv_v1_users_proto_depIdxs = []int32{
 	1,  // 0: rushkv.v1.User.tokens:type_name -> rushkv.v1.Token
 	0,  // 1: rushkv.v1.ListUsersResponse.users:type_name -> rushkv.v1.User
 	2,  // 2: rushkv.v1.AddUserRequest.token:type_name -> rushkv.v1.NewToken
 	2,  // 3: rushkv.v1.AddTokenRequest.token:type_name -> rushkv.v1.NewToken
-	12, // 4: rushkv.v1.ApplyUsersRequest.users:type_name -> rushkv.v1.DeclaredUser
-	14, // 5: rushkv.v1.ApplyUsersResponse.differences:type_name -> rushkv.v1.UserDifference
-	17, // 6: rushkv.v1.ListAuditLogResponse.entries:type_name -> rushkv.v1.AuditEntry
-	3,  // 7: rushkv.v1.Users.ListUsers:input_type -> rushkv.v1.ListUsersRequest
-	5,  // 8: rushkv.v1.Users.AddUser:input_type -> rushkv.v1.AddUserRequest
-	6,  // 9: rushkv.v1.Users.SetRules:input_type -> rushkv.v1.SetRulesRequest
-	7,  // 10: rushkv.v1.Users.RemoveUser:input_type -> rushkv.v1.RemoveUserRequest
-	8,  // 11: rushkv.v1.Users.AddToken:input_type -> rushkv.v1.AddTokenRequest
-	9,  // 12: rushkv.v1.Users.RevokeToken:input_type -> rushkv.v1.RevokeTokenRequest
-	11, // 13: rushkv.v1.Users.ApplyUsers:input_type -> rushkv.v1.ApplyUsersRequest
-	15, // 14: rushkv.v1.Users.ListAuditLog:input_type -> rushkv.v1.ListAuditLogRequest
-	4,  // 15: rushkv.v1.Users.ListUsers:output_type -> rushkv.v1.ListUsersResponse
-	10, // 16: rushkv.v1.Users.AddUser:output_type -> rushkv.v1.ChangeUserResponse
-	10, // 17: rushkv.v1.Users.SetRules:output_type -> rushkv.v1.ChangeUserResponse
-	10, // 18: rushkv.v1.Users.RemoveUser:output_type -> rushkv.v1.ChangeUserResponse
-	10, // 19: rushkv.v1.Users.AddToken:output_type -> rushkv.v1.ChangeUserResponse
-	10, // 20: rushkv.v1.Users.RevokeToken:output_type -> rushkv.v1.ChangeUserResponse
-	13, // 21: rushkv.v1.Users.ApplyUsers:output_type -> rushkv.v1.ApplyUsersResponse
-	16, // 22: rushkv.v1.Users.ListAuditLog:output_type -> rushkv.v1.ListAuditLogResponse
-	15, // [15:23] is the sub-list for method output_type
-	7,  // [7:15] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	13, // 4: rushkv.v1.ApplyUsersRequest.users:type_name -> rushkv.v1.DeclaredUser
+	12, // 5: rushkv.v1.ApplyUsersRequest.quotas:type_name -> rushkv.v1.DeclaredQuotas
+	19, // 6: rushkv.v1.DeclaredQuotas.quotas:type_name -> rushkv.v1.Quota
+	15, // 7: rushkv.v1.ApplyUsersResponse.differences:type_name -> rushkv.v1.UserDifference
+	18, // 8: rushkv.v1.ListAuditLogResponse.entries:type_name -> rushkv.v1.AuditEntry
+	3,  // 9: rushkv.v1.Users.ListUsers:input_type -> rushkv.v1.ListUsersRequest
+	5,  // 10: rushkv.v1.Users.AddUser:input_type -> rushkv.v1.AddUserRequest
+	6,  // 11: rushkv.v1.Users.SetRules:input_type -> rushkv.v1.SetRulesRequest
+	7,  // 12: rushkv.v1.Users.RemoveUser:input_type -> rushkv.v1.RemoveUserRequest
+	8,  // 13: rushkv.v1.Users.AddToken:input_type -> rushkv.v1.AddTokenRequest
+	9,  // 14: rushkv.v1.Users.RevokeToken:input_type -> rushkv.v1.RevokeTokenRequest
+	11, // 15: rushkv.v1.Users.ApplyUsers:input_type -> rushkv.v1.ApplyUsersRequest
+	16, // 16: rushkv.v1.Users.ListAuditLog:input_type -> rushkv.v1.ListAuditLogRequest
+	4,  // 17: rushkv.v1.Users.ListUsers:output_type -> rushkv.v1.ListUsersResponse
+	10, // 18: rushkv.v1.Users.AddUser:output_type -> rushkv.v1.ChangeUserResponse
+	10, // 19: rushkv.v1.Users.SetRules:output_type -> rushkv.v1.ChangeUserResponse
+	10, // 20: rushkv.v1.Users.RemoveUser:output_type -> rushkv.v1.ChangeUserResponse
+	10, // 21: rushkv.v1.Users.AddToken:output_type -> rushkv.v1.ChangeUserResponse
+	10, // 22: rushkv.v1.Users.RevokeToken:output_type -> rushkv.v1.ChangeUserResponse
+	14, // 23: rushkv.v1.Users.ApplyUsers:output_type -> rushkv.v1.ApplyUsersResponse
+	17, // 24: rushkv.v1.Users.ListAuditLog:output_type -> rushkv.v1.ListAuditLogResponse
+	17, // [17:25] is the sub-list for method output_type
+	9,  // [9:17] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_rushkv_v1_users_proto_init() }
@@ -1194,6 +1275,7 @@ func file_rushkv_v1_users_proto_init() {
 	if File_rushkv_v1_users_proto != nil {
 		return
 	}
+	file_rushkv_v1_usage_proto_init()
 	file_rushkv_v1_users_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -1201,7 +1283,7 @@ func file_rushkv_v1_users_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_rushkv_v1_users_proto_rawDesc), len(file_rushkv_v1_users_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

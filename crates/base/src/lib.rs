@@ -12,6 +12,7 @@
 //! | [`registry`] | create metrics |
 //! | [`hint`] | tell an operator what to do about an error |
 //! | [`version`] | find the cluster versions that this program supports |
+//! | [`waits`] | record where the time of a call goes |
 //!
 //! # Test hooks
 //!
@@ -38,3 +39,4 @@ pub mod runtime;
 pub mod test_logs;
 pub mod types;
 pub mod version;
+pub mod waits;

@@ -9,6 +9,7 @@ use rushkv_protocol::error::Result;
 use rushkv_protocol::limits;
 use rushkv_protocol::proto::v1;
 use rushkv_protocol::proto::v1::maintenance_client::MaintenanceClient;
+use rushkv_protocol::proto::v1::usage_client::UsageClient;
 use rushkv_protocol::proto::v1::users_client::UsersClient;
 use rushkv_protocol::rpc::{GatedChannel, Kind};
 
@@ -252,6 +253,28 @@ impl Client {
         F: Future<Output = Result<tonic::Response<v1::ChangeUserResponse>, tonic::Status>> + Send + 'static,
     {
         Ok(self.caller().call(Kind::Write, &message, self.deadline(), send).await?.0)
+    }
+
+    /// Returns the busiest users, keys and partitions, and the recent slow calls.
+    pub async fn top(&self) -> Result<v1::TopResponse> {
+        let send = |channel, request| async move { UsageClient::new(channel).top(request).await };
+        self.query(v1::TopRequest {}, send).await
+    }
+
+    /// Returns all quotas with their usage.
+    pub async fn quotas(&self) -> Result<Vec<v1::QuotaUsage>> {
+        let send = |channel, request| async move { UsageClient::new(channel).list_quotas(request).await };
+        let answer: v1::ListQuotasResponse = self.query(v1::ListQuotasRequest {}, send).await?;
+        Ok(answer.quotas)
+    }
+
+    /// Limits the bytes below a prefix. `None` removes its quota.
+    pub async fn set_quota(&self, prefix: &str, limit: Option<u64>) -> Result<v1::SetQuotaResponse> {
+        use v1::set_quota_request::Change;
+        let change = Some(limit.map_or(Change::Remove(true), Change::LimitBytes));
+        let request = v1::SetQuotaRequest { prefix: prefix.into(), change };
+        let send = |channel, request| async move { UsageClient::new(channel).set_quota(request).await };
+        Ok(self.caller().call(Kind::Write, &request, self.deadline(), send).await?.0)
     }
 
     /// Returns the latest administrative changes, oldest first.

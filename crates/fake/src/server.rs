@@ -140,7 +140,8 @@ impl v1::kv_server::Kv for State {
                 revision: self.revision.fetch_add(step, Ordering::SeqCst) + step,
                 ..Moment::default()
             };
-            let (response, _) = txn.evaluate(&mut copy, at, |_| Ok(())).map_err(|error| to_status(&error))?;
+            let (response, _) =
+                txn.evaluate(&mut copy, at, |_, _| Ok(())).map_err(|error| to_status(&error))?;
             *records = copy.into_iter().map(|(key, record)| (key.clone(), record.to_wire(key))).collect();
             Ok(v1::TxnResponse {
                 revision: if txn.has_one_tag() { response.revision } else { 0 },

@@ -37,6 +37,7 @@ impl State {
         v1::ChangeUserResponse {
             outdated_nodes: self.outdated_nodes.lock().clone(),
             cluster_url: self.cluster_url.lock().clone(),
+            warnings: Vec::new(),
         }
     }
 }

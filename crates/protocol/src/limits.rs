@@ -89,6 +89,13 @@ pub const USERS_MAX: usize = 1000;
 /// Maximum number of tokens per user.
 pub const TOKENS_PER_USER_MAX: usize = 10;
 
+/// How many revoked or expired tokens the cluster remembers. Each takes 8 bytes in group 0.
+pub const REVOCATIONS_MAX: usize = 10_000;
+
+/// Maximum number of quotas, and length of their prefixes. Nodes exchange the usage of each one in each partition.
+pub const QUOTAS_MAX: usize = 256;
+pub const QUOTA_PREFIX_BYTES_MAX: usize = 256;
+
 /// Maximum number of rules per user.
 pub const RULES_PER_USER_MAX: usize = 32;
 

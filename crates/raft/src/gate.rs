@@ -4,9 +4,11 @@
 //! This module only defines the questions. What a tag is, and who goes first, is up to the state machine.
 
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use rushkv_base::fair_limit::Holder;
+use rushkv_base::waits::Waits;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -43,6 +45,8 @@ pub struct Demand {
     pub until: Option<Instant>,
     /// Since when the request has been waiting. The gate sets this, unless an earlier attempt has waited already.
     pub since: Option<Instant>,
+    /// Receives the time that the proposal has waited for locks.
+    pub waits: Option<Arc<Waits>>,
 }
 
 /// The tags that must be free.

@@ -79,6 +79,12 @@ impl Caller {
         }
     }
 
+    /// Returns whether the caller may read a key. Unlike a check, this logs no refusal.
+    pub fn may_read(&self, key: &[u8]) -> bool {
+        self.login()
+            .map_or_else(|| self.may(Action::Read), |login| login.user.rules.allow_key(Action::Read, key))
+    }
+
     /// Checks that the caller may perform an action on a key.
     ///
     /// # Errors

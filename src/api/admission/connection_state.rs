@@ -159,6 +159,9 @@ impl Connection {
         if !self.is_stranger() {
             let share = self.last_session.share().unwrap_or_else(|| self.share.clone());
             self.slow_down(&share);
+            if let Some(traffic) = share.traffic.get() {
+                traffic.refuse();
+            }
             return share;
         }
         self.spend(STRANGER_BYTES_MAX / STRANGER_REFUSALS_MAX);

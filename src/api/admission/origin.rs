@@ -9,6 +9,7 @@ use crate::budget::fair_share::Share;
 use crate::budget::{Call, User};
 use crate::meta::{ANONYMOUS, Actor};
 use crate::request::Deadline;
+use crate::traffic::{Traffic, UserTraffic};
 
 /// The origin of a call. The dispatcher adds this to every request's extensions.
 #[derive(Debug, Clone)]
@@ -28,6 +29,11 @@ impl Origin {
     /// Returns the context of a call from this origin.
     pub fn call(&self, deadline: Deadline) -> Call {
         Call::new(User::Client(self.caller.login().cloned()), self.share.clone(), deadline)
+    }
+
+    /// Returns the counters of the caller.
+    pub fn traffic(&self, all: &Traffic) -> &Arc<UserTraffic> {
+        self.share.traffic.get_or_init(|| all.user(&self.actor().name))
     }
 
     /// Returns the caller as the actor of an administrative change.

@@ -4,6 +4,7 @@
 //! The slot and the memory for the message itself are reserved earlier, before it is read: see
 //! [`admission`](super::admission).
 
+mod counted;
 pub(super) mod page_token;
 pub(super) mod scan;
 #[cfg(test)]
@@ -28,6 +29,8 @@ use crate::error::{Error, Reason, Result};
 use crate::kv::{Outcome, Record, Write};
 use crate::limits::{BATCH_OPERATIONS_MAX, OPERATION_BYTES, check_key, check_size};
 use crate::request::{Attempt, Consistency, Routed, RoutedBatch, WriteBatch};
+use crate::waits::Stopwatch;
+pub(super) use counted::Counted;
 
 /// Executes the requests of all protocols.
 #[derive(Debug)]
@@ -44,16 +47,27 @@ impl<N> Clone for Api<N> {
 impl<N: Backend> Api<N> {
     /// Checks a request against the limits and the rights of its caller, and runs it within the caller's share and the
     /// deadlines.
-    pub async fn execute<R: Request>(
+    pub async fn execute<R: Counted>(
         &self,
         origin: &Origin,
         request: R,
         limit: Deadlines,
     ) -> Routed<R::Response> {
+        let traffic = origin.traffic(self.node.traffic());
         let request = match request.check(&origin.caller) {
             Ok(request) => request,
-            Err(error) => return Err(error).into(),
+            Err(error) => {
+                traffic.refuse();
+                return Err(error).into();
+            }
         };
+        if traffic.begin(request.request_bytes()) {
+            request.keys().for_each(|(key, effect)| self.node.traffic().sample(traffic, key, effect));
+        }
+        let method = request.method();
+        let first_key = request.keys().next().map(|(key, _)| key.clone());
+        let since = Stopwatch::start();
+
         let effect = request.effect();
         let call = origin.call(limit.node);
         let running = request.run(&self.node, origin, &call).map(Ok);
@@ -61,7 +75,12 @@ impl<N: Backend> Api<N> {
             Effect::Read => Either::Left(limit.read(running)),
             Effect::Write => Either::Right(limit.write(running)),
         };
-        done.await.unwrap_or_else(|late| Err(late).into())
+        let done = done.await.unwrap_or_else(|late| Err(late).into());
+
+        let (bytes, error) = done.result.as_ref().map_or_else(|error| (0, Some(error)), R::sent);
+        traffic.respond(bytes, error);
+        traffic.time(method, first_key.as_deref(), since, &call.waits, error);
+        done
     }
 }
 

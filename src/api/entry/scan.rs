@@ -27,7 +27,9 @@ use crate::limits::{
 };
 use crate::proto::v1;
 use crate::request::{Consistency, Routed, ScanQuery};
+use crate::traffic::UserTraffic;
 use crate::types::PartitionId;
+use crate::waits::Stopwatch;
 
 /// Number of pages that a scan reads ahead, so that the next page is read while the current one is sent to the client.
 const SCAN_PAGES_AHEAD: usize = 1;
@@ -66,6 +68,7 @@ impl Request for v1::ScanRequest {
                     timeout => Duration::from_millis(timeout.into()),
                 },
                 share: origin.share.clone(),
+                traffic: origin.traffic(node.traffic()).clone(),
                 _grant: origin.share.reserve(Resource::Requests, bytes)?,
             };
             let (pages, stream) = mpsc::channel(SCAN_PAGES_AHEAD);
@@ -118,6 +121,7 @@ struct Scan {
     /// How long the node may take to read a page.
     page_timeout: Duration,
     share: Arc<Share>,
+    traffic: Arc<UserTraffic>,
     _grant: Grant,
 }
 
@@ -135,10 +139,18 @@ type Page = Result<BufferedPage>;
 impl Scan {
     async fn run<N: Backend>(mut self, node: Arc<N>, pages: mpsc::Sender<Page>) {
         loop {
+            let since = Stopwatch::start();
+            self.call.waits = Arc::default();
             let page = tokio::select! {
                 page = self.next(&*node) => page,
                 () = pages.closed() => return,
             };
+            let records = page.iter().flat_map(|page| &page.message.records);
+            self.traffic.respond(
+                records.map(|record| record.key.len() + record.value.len()).sum(),
+                page.as_ref().err(),
+            );
+            self.traffic.time("Scan", None, since, &self.call.waits, page.as_ref().err());
             let last = !matches!(page, Ok(BufferedPage { last: false, .. }));
             // If the client has not read its pages by the deadline, the channel closes early. The stream then reports
             // an error.

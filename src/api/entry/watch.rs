@@ -67,6 +67,10 @@ async fn forward(
             let grant = share.reserve(Resource::Responses, response.events.iter().map(event_bytes).sum())?;
             Ok((response, grant))
         });
+        if let (Some(traffic), Ok((response, _))) = (share.traffic.get(), &counted) {
+            let records = response.events.iter().filter_map(|event| event.record.as_ref());
+            traffic.respond(records.map(|record| record.key.len() + record.value.len()).sum(), None);
+        }
         let is_last = counted.is_err();
         slot.send(Box::new(counted));
         if is_last {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tonic::{Request, Status};
 
 use super::kv::respond as respond_routed;
-use super::users::{rules, token_hash};
+use super::users::{quota_limits, rules, token_hash};
 use super::{NodeService, RpcResult, respond};
 use crate::access::Action;
 use crate::api::admission::origin::Origin;
@@ -16,7 +16,8 @@ use crate::cluster::backup::Cut;
 use crate::error::{Result, excerpt, to_status};
 use crate::limits::{KEY_BYTES_MAX, check_size};
 use crate::meta::{
-    Actor, BackupCommand, Command, Finding, Restore, Setting, Settings, Token, User, VerifiedPoint,
+    Actor, BackupCommand, Command, Finding, Restore, Revocations, Setting, Settings, Token, User,
+    VerifiedPoint,
 };
 use crate::proto::v1;
 use crate::proto::v1::backup_server::Backup;
@@ -110,7 +111,9 @@ impl Backup for NodeService {
         respond(begun.map(|(cut, nodes)| {
             let restore = cut.metadata.backups.restore.clone().map(restore_to_wire);
             let mut cluster = self.to_wire(cut);
-            cluster.users.iter_mut().for_each(|user| user.tokens.clear());
+            // Show only enough to recognize the tokens of a backup.
+            let tokens = cluster.users.iter_mut().flat_map(|user| &mut user.tokens);
+            tokens.for_each(|token| token.hash.truncate(size_of::<u64>()));
             v1::BeginRestoreResponse { restore, cluster: Some(cluster), nodes }
         }))
     }
@@ -151,13 +154,17 @@ impl Backup for NodeService {
         request: Request<v1::FinishRestoreRequest>,
     ) -> RpcResult<v1::FinishRestoreResponse> {
         let (limit, by) = (Clock::of(&request).unary(), restorer(&request)?);
-        let v1::FinishRestoreRequest { restore: id, ancestors, users, settings } = request.into_inner();
+        let v1::FinishRestoreRequest { restore: id, ancestors, users, settings, revocations, quotas } =
+            request.into_inner();
         let finished = limit.write(async {
             let names: Vec<&str> = users.iter().map(|user| &*user.name).collect();
             let action =
                 excerpt(&format!("restore finished; users in the backup: {}", names.join(","))).to_string();
             let (users, settings) = (users.into_iter().map(user).collect::<Result<_>>()?, parse(&settings)?);
-            let finish = BackupCommand::FinishRestore { id, ancestors, users, settings };
+            let v1::SavedRevocations { declared, others } = revocations.unwrap_or_default();
+            let revocations = Revocations { declared: declared.into(), others: others.into() };
+            let quotas = quota_limits(quotas)?;
+            let finish = BackupCommand::FinishRestore { id, ancestors, users, revocations, quotas, settings };
             self.node.backups.change(finish, &action, &by, limit.node).await
         });
         respond(finished.await.map(|_| v1::FinishRestoreResponse {}))
@@ -196,6 +203,7 @@ impl NodeService {
             hash: Bytes::copy_from_slice(token.hash.as_bytes()),
             created_at_unix_ms: token.created_at,
             expires_at_unix_ms: token.expires_at,
+            is_declared: token.is_declared,
         };
         let user = |user: &Arc<User>| v1::SavedUser {
             name: user.name.clone(),
@@ -208,6 +216,9 @@ impl NodeService {
             url_hash: target.url_hash,
             point: target.verified().map(|it| it.point.clone()).unwrap_or_default(),
         });
+        let Revocations { declared, others } = Revocations::clone(&metadata.users.revocations);
+        let quota =
+            |(prefix, limit): (&String, &u64)| v1::Quota { prefix: prefix.clone(), limit_bytes: *limit };
         partitions.sort_by_key(|partition| partition.first_hash);
         v1::Cut {
             cluster_id: metadata.cluster_id.clone(),
@@ -219,6 +230,8 @@ impl NodeService {
             ca_hashes: ca_hashes.map(|hash| Bytes::copy_from_slice(&hash)).collect(),
             metadata_revision: metadata.metadata_revision(),
             targets: targets.collect(),
+            revocations: Some(v1::SavedRevocations { declared: declared.into(), others: others.into() }),
+            quotas: metadata.users.quotas.iter().map(quota).collect(),
         }
     }
 }
@@ -258,6 +271,7 @@ fn user(saved: v1::SavedUser) -> Result<User> {
             hash: token_hash(&it.hash)?,
             created_at: it.created_at_unix_ms,
             expires_at: it.expires_at_unix_ms,
+            is_declared: it.is_declared,
         })
     };
     Ok(User {

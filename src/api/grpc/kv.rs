@@ -53,7 +53,7 @@ pub(super) fn respond<T>(Routed { result, leader }: Routed<T>) -> RpcResult<T> {
 
 impl<N: Backend> Service<N> {
     /// Executes a call with a single response. `convert` turns its message into a request.
-    async fn execute<M, R: entry::Request>(
+    async fn execute<M, R: entry::Counted>(
         &self,
         request: Request<M>,
         convert: impl FnOnce(M) -> Result<R>,

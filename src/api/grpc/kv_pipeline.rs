@@ -101,7 +101,10 @@ impl<N: Backend> Calls for KvCalls<N> {
                 };
                 Ok(call.boxed())
             }
-            Err(error) => Err(response(id, Err((error, Happened::No)), None, counted)),
+            Err(error) => {
+                origin.traffic(self.api.node.traffic()).refuse();
+                Err(response(id, Err((error, Happened::No)), None, counted))
+            }
         };
         Started { bytes, call }
     }

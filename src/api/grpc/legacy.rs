@@ -37,7 +37,7 @@ impl<N: ControlPlane> Service<N> {
         Service { api: Api { node } }
     }
 
-    async fn execute<M, R: entry::Request>(
+    async fn execute<M, R: entry::Counted>(
         &self,
         request: Request<M>,
         convert: fn(M) -> R,

@@ -11,6 +11,7 @@ pub(super) mod peer;
 pub(super) mod pipeline;
 pub(super) mod services;
 pub(super) mod streaming;
+mod usage;
 mod users;
 
 use std::sync::Arc;

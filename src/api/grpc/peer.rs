@@ -1,5 +1,7 @@
 //! The `rushkv.v1.Peer` service: calls between nodes. A thin adapter for the node.
 
+use std::sync::Arc;
+
 use tonic::{Code, Request, Response, Streaming};
 
 use super::pipeline::{BufferedResponse, Calls, Pipeline, Started};
@@ -8,9 +10,10 @@ use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::error::{Error, Reason, Result};
 use crate::limits::CALL_BYTES;
-use crate::peer::reply::to_reply;
+use crate::peer::reply::{to_reply, with_waits};
 use crate::proto::v1;
 use crate::proto::v1::peer_server::Peer;
+use crate::waits::Waits;
 
 fn missing(what: &str) -> Error {
     Error::new(Reason::InvalidArgument, format!("the request has no {what}"))
@@ -59,14 +62,19 @@ impl Peer for NodeService {
         // From now on, the request counts towards the share of its user.
         grants.bytes.shrink_to(CALL_BYTES);
         let node = &*self.node;
-        match node.peer_service.serve(request.into_inner().request, &share, deadlines, node).await {
+        let waits = Arc::<Waits>::default();
+        match node
+            .peer_service
+            .serve(request.into_inner().request, &share, deadlines, waits.clone(), node)
+            .await
+        {
             Ok((response, memory)) => {
                 grants.response.get_or_init(|| memory);
-                Ok(Response::new(to_reply(0, Ok(response))))
+                Ok(Response::new(with_waits(to_reply(0, Ok(response)), &waits)))
             }
             Err(error) => {
                 let code = error.reason.row().grpc;
-                let mut response = Response::new(to_reply(0, Err(error)));
+                let mut response = Response::new(with_waits(to_reply(0, Err(error)), &waits));
                 response.extensions_mut().insert(FailedWith(code));
                 Ok(response)
             }
@@ -95,7 +103,7 @@ impl Calls for NodeService {
     }
 
     fn closed(id: u64) -> v1::PeerReply {
-        v1::PeerReply { id, outcome: Some(v1::peer_reply::Outcome::Closed(true)) }
+        v1::PeerReply { id, outcome: Some(v1::peer_reply::Outcome::Closed(true)), ..Default::default() }
     }
 
     fn start(
@@ -112,14 +120,19 @@ impl Calls for NodeService {
         let node = self.node.clone();
         let share = origin.share.clone();
         let call = async move {
+            let waits = Arc::<Waits>::default();
             let served = match is_open {
-                Ok(()) => node.peer_service.serve(request, &share, deadlines, &*node).await,
+                Ok(()) => node.peer_service.serve(request, &share, deadlines, waits.clone(), &*node).await,
                 Err(error) => Err(error),
             };
             counted.answered(served.as_ref().map_or_else(|error| error.reason.row().grpc, |_| Code::Ok));
             match served {
-                Ok((response, _grant)) => BufferedResponse { response: to_reply(id, Ok(response)), _grant },
-                Err(error) => BufferedResponse::unchecked(to_reply(id, Err(error)), &share),
+                Ok((response, _grant)) => {
+                    BufferedResponse { response: with_waits(to_reply(id, Ok(response)), &waits), _grant }
+                }
+                Err(error) => {
+                    BufferedResponse::unchecked(with_waits(to_reply(id, Err(error)), &waits), &share)
+                }
             }
         };
         Started { bytes, call: Ok(Box::pin(call)) }

@@ -27,6 +27,7 @@ use crate::proto::v1::cluster_server::ClusterServer;
 use crate::proto::v1::kv_server::KvServer;
 use crate::proto::v1::maintenance_server::MaintenanceServer;
 use crate::proto::v1::peer_server::PeerServer;
+use crate::proto::v1::usage_server::UsageServer;
 use crate::proto::v1::users_server::UsersServer;
 use crate::{limits, metrics};
 
@@ -67,6 +68,8 @@ impl Services {
         services.push(("rushkv.v1.Maintenance", handler!(maintenance)));
         let users = UsersServer::new(service.clone()).max_decoding_message_size(max);
         services.push(("rushkv.v1.Users", handler!(users)));
+        let usage = UsageServer::new(service.clone()).max_decoding_message_size(max);
+        services.push(("rushkv.v1.Usage", handler!(usage)));
         let backup = BackupServer::new(service.clone()).max_decoding_message_size(max);
         services.push(("rushkv.v1.Backup", handler!(backup)));
         let peers = PeerServer::new(service).max_decoding_message_size(max);

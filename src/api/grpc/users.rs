@@ -12,9 +12,10 @@ use crate::access::{Rule, Rules};
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::api::wire::invalid;
+use crate::cluster::users::Declaration;
 use crate::error::{Error, Reason, Result, excerpt, to_status};
 use crate::limits::{RULES_BYTES_MAX, RULES_PER_USER_MAX, TOKENS_PER_USER_MAX, check_size};
-use crate::meta::{AuditEntry, Token, User, UserChange};
+use crate::meta::{AuditEntry, QuotaLimits, Token, User, UserChange};
 use crate::proto::v1;
 use crate::proto::v1::users_server::Users;
 use crate::runtime::unix_ms;
@@ -28,15 +29,17 @@ impl NodeService {
     ) -> RpcResult<v1::ChangeUserResponse> {
         let limit = Clock::of(&request).unary();
         let by = Origin::of(&request).actor();
+        let mut warnings = Vec::new();
         let changed = match convert(request.into_inner()) {
             Ok((name, change)) => {
+                warnings.extend(self.node.users.warning(&name, &change, &by));
                 limit.write(self.node.users.change_user(&name, change, &by, limit.node)).await
             }
             Err(error) => Err(error),
         };
         respond(changed.map(|outdated_nodes| {
             let cluster_url = self.node.status.cluster_url().map(|url| url.expose()).unwrap_or_default();
-            v1::ChangeUserResponse { outdated_nodes, cluster_url }
+            v1::ChangeUserResponse { outdated_nodes, cluster_url, warnings }
         }))
     }
 }
@@ -102,9 +105,14 @@ impl Users for NodeService {
         request: Request<v1::ApplyUsersRequest>,
     ) -> RpcResult<v1::ApplyUsersResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
-        let v1::ApplyUsersRequest { users, prune, dry_run } = request.into_inner();
+        let v1::ApplyUsersRequest { users, prune, dry_run, quotas } = request.into_inner();
         let users = declared_users(users, unix_ms()).map_err(|error| to_status(&error))?;
-        respond(limit.write(self.node.users.apply_users(&users, prune, dry_run, &by, limit.node)).await)
+        let quotas = quotas
+            .map(|declared| quota_limits(declared.quotas))
+            .transpose()
+            .map_err(|error| to_status(&error))?;
+        let declaration = Declaration { users, quotas, prune };
+        respond(limit.write(self.node.users.apply_users(&declaration, dry_run, &by, limit.node)).await)
     }
 
     async fn list_audit_log(
@@ -139,6 +147,17 @@ pub(super) fn token_hash(hash: &[u8]) -> Result<TokenHash> {
     Ok(TokenHash::from_bytes(hash.try_into().map_err(wrong_size)?))
 }
 
+pub(super) fn quota_limits(quotas: Vec<v1::Quota>) -> Result<QuotaLimits> {
+    let mut limits = QuotaLimits::new();
+    for v1::Quota { prefix, limit_bytes } in quotas {
+        if limits.contains_key(&prefix) {
+            return Err(invalid(format!("the prefix {:?} has two quotas", excerpt(&prefix))));
+        }
+        limits.insert(prefix, limit_bytes);
+    }
+    Ok(limits)
+}
+
 fn declared_users(declared: Vec<v1::DeclaredUser>, now: u64) -> Result<Vec<User>> {
     let (mut users, mut names) = (Vec::new(), BTreeSet::new());
     for v1::DeclaredUser { name, rules: texts, token_hashes } in declared {
@@ -164,7 +183,7 @@ fn new_token(token: v1::NewToken, now: u64) -> Result<Token> {
     let v1::NewToken { hash, ttl_ms } = token;
     let hash = token_hash(&hash)?;
     let expires_at = (ttl_ms > 0).then(|| now.saturating_add(ttl_ms));
-    Ok(Token { hash, created_at: now, expires_at })
+    Ok(Token { hash, created_at: now, expires_at, is_declared: false })
 }
 
 fn user(user: &Arc<User>) -> v1::User {

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::request::HttpCall;
 use crate::api::Backend;
-use crate::api::entry::{Api, Request};
+use crate::api::entry::{Api, Counted, Request};
 use crate::error::{Happened, Result};
 use crate::kv::{Outcome, Write};
 use crate::placement::hash;
@@ -50,7 +50,7 @@ impl<N: Backend> Retries<N> {
         revision: fn(&Response<M>) -> u64,
     ) -> Result<Response<M>>
     where
-        (M, Option<Attempt>): Request,
+        (M, Option<Attempt>): Counted,
     {
         let id = self.ids.next();
         let mut progress = self.start(key);

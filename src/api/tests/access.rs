@@ -36,13 +36,13 @@ fn user(name: &str, rules: &[&str], token: &Token, expires_at: Option<u64>) -> U
     User {
         name: name.into(),
         rules,
-        tokens: vec![meta::Token { hash: token.hash(), created_at: 0, expires_at }],
+        tokens: vec![meta::Token { hash: token.hash(), created_at: 0, expires_at, is_declared: false }],
     }
 }
 
 fn index<const N: usize>(users: [User; N]) -> Arc<TokenIndex> {
     let by_name = users.into_iter().map(|user| (user.name.clone(), Arc::new(user))).collect();
-    Arc::new(TokenIndex::new(Users { revision: 1, by_name }))
+    Arc::new(TokenIndex::new(Users { revision: 1, by_name, ..Users::default() }))
 }
 
 async fn start(dir: &Path, transition: Option<Transition>, users: Arc<TokenIndex>) -> (Server, Arc<Tls>) {

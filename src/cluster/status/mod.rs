@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use crate::cluster::options::Security;
 use crate::cluster::settings::ClusterSettings;
+use crate::cluster::users::expiry;
 use crate::error::{Error, Reason, Result};
 use crate::meta::{self, MemberState, Presence, TokenIndex};
 use crate::proto::v1;
@@ -199,6 +200,8 @@ impl ClusterStatus {
         problems.extend(balance::outlier(&partitions));
         let zones = state.critical_zones().into_iter().filter(|_| !is_excluded);
         problems.extend(zones.map(|loss| Problem::new(kinds::ZONE_LOSS_NOT_TOLERATED, loss).report(&[], 0)));
+        problems
+            .extend(self.notices().into_iter().filter(|_| !is_excluded).map(|notice| notice.report(&[], 0)));
         problems.iter_mut().for_each(name_nodes);
         balance::set_shares(&mut nodes, &partitions);
         let summary = v1::InfoResponse {
@@ -219,6 +222,13 @@ impl ClusterStatus {
             cluster_url: self.cluster_url().map(|url| url.expose()).unwrap_or_default(),
         };
         Ok(ClusterInfo { summary, nodes, partitions })
+    }
+
+    /// Returns what concerns single users, and not the health of the cluster.
+    fn notices(&self) -> Vec<Problem> {
+        let full = self.replicas.full_quotas();
+        let of_quotas = full.descriptions().map(|message| Problem::new(kinds::QUOTA_EXCEEDED, message));
+        of_quotas.chain(expiry::notice(self.tokens.borrow().users(), unix_ms())).collect()
     }
 
     /// Describes this node to another one. The moves are missing.

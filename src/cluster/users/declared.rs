@@ -1,39 +1,120 @@
 //! Compares the users with a declaration, and plans the updates that make them match. This module has no side effects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::meta::{Actor, AuditEntry, Token, User, UserUpdate, Users};
+use rushkv_protocol::units::show_size;
+
+use crate::meta::{Actor, AuditEntry, QuotaLimits, QuotaUpdate, Token, User, UserUpdate, Users};
 use crate::proto::v1;
+
+/// The users and quotas that an operator wants.
+#[derive(Debug, Default)]
+pub struct Declaration {
+    /// Their names are unique.
+    pub users: Vec<User>,
+    /// `None` leaves all quotas alone, so that an older file lifts none.
+    pub quotas: Option<QuotaLimits>,
+    /// Whether to remove all others.
+    pub prune: bool,
+}
 
 /// What has to change.
 #[derive(Debug, Default)]
 pub struct Plan {
     pub updates: Vec<UserUpdate>,
+    pub quotas: Vec<QuotaUpdate>,
     /// The same for people, in more detail.
     pub differences: Vec<v1::UserDifference>,
     /// The users that stay although they are not declared.
     pub undeclared: Vec<String>,
+    /// Where the result will differ from the declaration.
+    pub warnings: Vec<String>,
 }
 
-/// Plans the updates. The names in `declared` are unique. With `prune`, all other users are removed.
-pub fn plan(current: &Users, declared: &[User], prune: bool) -> Plan {
+/// Plans the updates. `now` is in milliseconds since the Unix epoch.
+pub fn plan(current: &Users, Declaration { users, quotas, prune }: &Declaration, now: u64) -> Plan {
     let mut plan = Plan::default();
-    for user in declared {
+    let known = by_hash(current.tokens());
+    let declared = by_hash(users.iter().flat_map(|user| &user.tokens));
+    for user in users {
         let old = current.by_name.get(&user.name).map(|old| &**old);
-        // A token that stays keeps the time of its creation.
-        let kept = |new: &Token| find(old?, new).map(|token| Token { expires_at: None, ..*token });
-        let mut tokens: Vec<Token> = user.tokens.iter().map(|new| kept(new).unwrap_or(*new)).collect();
+        let mut tokens = Vec::new();
+        let mut retired = Vec::new();
+        for token in &user.tokens {
+            // A token keeps its times, even if it moves to another user.
+            let token = Token { is_declared: true, ..*known.get(token.hash.as_bytes()).unwrap_or(token) };
+            let is_dead = current.revocations.contains(&token.hash) || token.is_expired(now);
+            if is_dead {
+                retired.push(format!("{} was revoked or has expired, and stays invalid", token.hash.id()));
+            } else if token.expires_at.is_some() {
+                retired.push(format!("{} has an expiry, and keeps it", token.hash.id()));
+            }
+            let is_own = old.is_some_and(|old| find(old, &token).is_some());
+            tokens.extend((is_own || !is_dead).then_some(token));
+        }
+
+        let stays_removed = old.is_none() && tokens.is_empty() && !retired.is_empty();
+        let result = if stays_removed { "is not added" } else { "keeps its live tokens" };
+        let warning = |state| {
+            format!("the token {state}; the user {} {result}; declare a new token instead", user.name)
+        };
+        plan.warnings.extend(retired.iter().map(warning));
+        if stays_removed {
+            continue;
+        }
+        if let Some(old) = old.filter(|_| !retired.is_empty()) {
+            // The declaration is older than a rotation, so it lacks the replacement that the clients use.
+            let is_kept =
+                |token: &&Token| !token.is_expired(now) && !declared.contains_key(token.hash.as_bytes());
+            for token in old.tokens.iter().filter(is_kept) {
+                let (id, name) = (token.hash.id(), &user.name);
+                plan.warnings.extend(token.is_declared.then(|| {
+                    format!("the token {id} is no longer declared, but stays valid; to end it, run rushkvctl user revoke {name} {id}")
+                }));
+                tokens.push(*token);
+            }
+            if user.rules.0.iter().any(|rule| !old.rules.0.contains(rule)) {
+                plan.warnings.push(format!(
+                    "the user {} gets more rules from a declaration that may be outdated",
+                    user.name
+                ));
+            }
+        }
+        let is_permanent = |tokens: &[Token]| tokens.iter().any(|token| token.expires_at.is_none());
+        if old.is_some_and(|old| !old.tokens.is_empty() && !is_permanent(&old.tokens))
+            && is_permanent(&tokens)
+        {
+            plan.warnings.push(format!(
+                "the user {} had only tokens that expire; a declared one never does",
+                user.name
+            ));
+        }
         tokens.sort_by_key(|token| token.created_at);
-        plan.add(&user.name, Some(User { tokens, ..user.clone() }), differences(old, user));
+        let new = User { tokens, ..user.clone() };
+        let differences = differences(old, &new);
+        plan.add(&user.name, Some(new), differences);
     }
-    let names: BTreeSet<&String> = declared.iter().map(|user| &user.name).collect();
+    let names: BTreeSet<&String> = users.iter().map(|user| &user.name).collect();
     for name in current.by_name.keys().filter(|name| !names.contains(name)) {
         match prune {
             true => plan.add(name, None, vec![("remove user", String::new())]),
             false => plan.undeclared.push(name.clone()),
         }
     }
+    if let Some(quotas) = quotas {
+        let pruned = current.quotas.keys().filter(|prefix| *prune && !quotas.contains_key(*prefix));
+        for prefix in quotas.keys().chain(pruned) {
+            plan.set_quota(
+                current,
+                QuotaUpdate { prefix: prefix.clone(), limit: quotas.get(prefix).copied() },
+            );
+        }
+    }
     plan
+}
+
+fn by_hash<'a>(tokens: impl Iterator<Item = &'a Token>) -> BTreeMap<&'a [u8; 32], Token> {
+    tokens.map(|token| (token.hash.as_bytes(), *token)).collect()
 }
 
 fn find<'a>(user: &'a User, token: &Token) -> Option<&'a Token> {
@@ -56,12 +137,26 @@ fn differences(old: Option<&User>, new: &User) -> Vec<Difference> {
         let tokens = one.tokens.iter().filter(|token| find(other, token).is_none());
         all.extend(tokens.map(|token| (action, token.hash.id())));
     }
-    let expiring = old.tokens.iter().filter(|token| token.expires_at.is_some() && find(new, token).is_some());
-    all.extend(expiring.map(|token| ("remove expiry", token.hash.id())));
+    let is_adopted =
+        |token: &&Token| token.is_declared && find(old, token).is_some_and(|old| !old.is_declared);
+    all.extend(new.tokens.iter().filter(is_adopted).map(|token| ("declare token", token.hash.id())));
     all
 }
 
 impl Plan {
+    pub fn set_quota(&mut self, current: &Users, update: QuotaUpdate) {
+        let (action, limit) = match (current.quotas.get(&update.prefix).copied(), update.limit) {
+            (None, Some(new)) => ("add quota", new),
+            (Some(old), Some(new)) if new > old => ("raise quota", new),
+            (Some(old), Some(new)) if new < old => ("lower quota", new),
+            (Some(old), None) => ("remove quota", old),
+            _ => return,
+        };
+        let subject = format!("{}* {}", update.prefix, show_size(limit));
+        self.differences.push(v1::UserDifference { user: String::new(), action: action.into(), subject });
+        self.quotas.push(update);
+    }
+
     fn add(&mut self, name: &str, user: Option<User>, differences: Vec<Difference>) {
         if differences.is_empty() {
             return;
@@ -89,20 +184,31 @@ mod tests {
 
     use super::*;
     use crate::access::{Rule, Rules};
+    use crate::meta::{Command, State, UserChange};
+
+    const NOW: u64 = 100;
 
     fn user(name: &str, rules: &[&str], tokens: &[u8], now: u64) -> User {
-        let token =
-            |id: &u8| Token { hash: TokenHash::from_bytes([*id; 32]), created_at: now, expires_at: None };
+        let token = |id: &u8| Token {
+            hash: TokenHash::from_bytes([*id; 32]),
+            created_at: now,
+            expires_at: None,
+            is_declared: false,
+        };
         let rules = Rules(rules.iter().map(|rule| Rule::parse(rule.as_bytes()).unwrap()).collect());
         User { name: name.into(), rules, tokens: tokens.iter().map(token).collect() }
+    }
+
+    fn plan(users: &Users, declared: &[User], prune: bool) -> Plan {
+        super::plan(users, &Declaration { users: declared.to_vec(), quotas: None, prune }, NOW)
     }
 
     /// Applies a declaration, checks that a second run changes nothing, and returns the texts for the audit log.
     fn apply(users: &mut Users, declared: &[User], prune: bool) -> Vec<String> {
         let Plan { updates, .. } = plan(users, declared, prune);
         let (before, actions) = (users.revision, updates.iter().map(|it| it.action.clone()).collect());
-        let after = users.update(before, updates.clone()).unwrap();
-        assert_eq!(users.update(before, updates), Ok(after), "the command is idempotent");
+        let after = users.update(before, updates.clone(), Vec::new()).unwrap();
+        assert_eq!(users.update(before, updates, Vec::new()), Ok(after), "the command is idempotent");
         assert_eq!(plan(users, declared, prune).differences, []);
         actions
     }
@@ -128,11 +234,66 @@ mod tests {
     }
 
     #[test]
-    fn a_declared_token_does_not_expire() {
-        let (mut users, declared) = (Users::default(), [user("app", &["monitor"], &[1], 10)]);
-        apply(&mut users, &declared, false);
-        std::sync::Arc::make_mut(users.by_name.get_mut("app").unwrap()).tokens[0].expires_at = Some(20);
-        assert_eq!(apply(&mut users, &declared, false), ["user apply app: remove expiry 01010101"]);
+    fn an_old_declaration_undoes_no_revocation_and_keeps_the_replacement() {
+        let declared = [user("app", &["monitor"], &[1], 10)];
+        let token = user("app", &[], &[2], 20).tokens[0];
+        let rotation = |at| UserChange::AddToken { token, others_expire_at: Some(at) };
+        let revocation = UserChange::RevokeToken(declared[0].tokens[0].hash);
+        for change in [rotation(20), rotation(NOW - 1), rotation(NOW + 1), revocation, UserChange::Remove] {
+            let mut state = State::default();
+            state.cluster_id = "id".into();
+            state.version = crate::meta::FIRST_VERSION;
+            apply(&mut state.users, &declared, false);
+            state.apply(Command::ChangeUser { name: "app".into(), change: change.clone() }).unwrap();
+            let Plan { updates, warnings, .. } = plan(&state.users, &declared, true);
+            assert_eq!((updates, warnings.len()), (Vec::new(), 1), "{change:?}");
+
+            let rest = apply(&mut state.users, &[user("app", &["backup"], &[1, 3], 30)], false).concat();
+            assert!(
+                rest.contains("add rule backup") && rest.contains("add token 03") && !rest.contains("revoke"),
+                "{rest}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_token_that_has_left_the_declaration_does_not_return() {
+        let mut users = Users::default();
+        for tokens in [[1], [2], [1]] {
+            apply(&mut users, &[user("app", &["monitor"], &tokens, 10)], false);
+        }
+        assert_eq!(Vec::from_iter(users.tokens().map(|token| token.hash.id())), ["02020202"]);
+        assert_eq!(users.revocations.declared.len(), 1);
+    }
+
+    #[test]
+    fn an_apply_warns_of_each_right_and_lifetime_that_is_wider_than_expected() {
+        let mut users = Users::default();
+        let mut temporary = user("job", &["monitor"], &[5], 10);
+        temporary.tokens[0].expires_at = Some(NOW + 1);
+        for tokens in [[1], [2]] {
+            apply(&mut users, &[user("app", &["monitor"], &tokens, 10), temporary.clone()], false);
+        }
+        let declared = [user("app", &["admin"], &[1, 3], 20), user("job", &["monitor"], &[6], 20)];
+        let warnings = plan(&users, &declared, false).warnings.concat();
+        for part in ["user revoke app 02020202", "app gets more rules", "job had only tokens that expire"] {
+            assert!(warnings.contains(part), "{warnings}");
+        }
+    }
+
+    #[test]
+    fn only_a_declaration_with_quotas_prunes_them() {
+        let users = Users {
+            quotas: QuotaLimits::from([("a/".into(), 1), ("b/".into(), 1)]).into(),
+            ..Users::default()
+        };
+        let actions = |quotas, prune| -> Vec<String> {
+            let plan = super::plan(&users, &Declaration { users: Vec::new(), quotas, prune }, NOW);
+            plan.differences.into_iter().map(|difference| difference.action).collect()
+        };
+        assert_eq!(actions(None, true), [""; 0]);
+        assert_eq!(actions(Some([("a/".into(), 1)].into()), false), [""; 0]);
+        assert_eq!(actions(Some([("a/".into(), 2)].into()), true), ["raise quota", "remove quota"]);
     }
 
     #[test]
@@ -143,7 +304,12 @@ mod tests {
         let Plan { updates, undeclared, .. } = plan(&users, &renamed, false);
         assert_eq!(undeclared, ["old"]);
         let before = users.clone();
-        assert!(users.update(users.revision, updates).unwrap_err().contains("belongs to the user old"));
+        assert!(
+            users
+                .update(users.revision, updates, Vec::new())
+                .unwrap_err()
+                .contains("belongs to the user old")
+        );
         assert_eq!(users, before);
         assert_eq!(apply(&mut users, &renamed, true)[1], "user apply old: remove user");
     }
@@ -153,6 +319,6 @@ mod tests {
         let mut users = Users::default();
         let Plan { updates, .. } = plan(&users, &[user("a", &["monitor"], &[1], 10)], true);
         apply(&mut users, &[user("b", &["admin"], &[2], 10)], false);
-        assert!(users.update(0, updates).unwrap_err().contains("at the same time"));
+        assert!(users.update(0, updates, Vec::new()).unwrap_err().contains("at the same time"));
     }
 }

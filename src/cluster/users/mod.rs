@@ -4,6 +4,7 @@
 //! reachable nodes have applied it. A node whose copy is outdated serves no users: see [`lag`].
 
 mod declared;
+pub mod expiry;
 pub mod lag;
 
 use std::sync::{Arc, Weak};
@@ -14,12 +15,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::{Error, Reason, Result, excerpt};
-use crate::meta::{self, Actor, TokenIndex, User, UserChange};
+use crate::meta::{self, Actor, QuotaUpdate, TokenIndex, User, UserChange};
 use crate::proto::v1;
 use crate::replicas::{ClusterView, Local};
 use crate::router::Router;
+use crate::runtime::unix_ms;
 use crate::transport::Transport;
 use crate::types::NodeId;
+pub use declared::Declaration;
+use declared::Plan;
 use lag::{Lag, Revisions};
 
 /// How long a change waits for the nodes to apply it.
@@ -198,16 +202,63 @@ impl UserDirectory {
         Ok(self.outdated_nodes(revision, deadline).await)
     }
 
-    /// Makes the users match a declaration, on behalf of `by`. With `prune`, all other users are removed. With `dry_run`,
-    /// nothing changes. Repeated calls change nothing.
+    /// Returns what the caller may not expect of a change.
+    pub fn warning(&self, name: &str, change: &UserChange, by: &Actor) -> Option<String> {
+        match change {
+            UserChange::Add { token: Some(new), .. } | UserChange::AddToken { token: new, .. } => {
+                let own_expiry = self.tokens.borrow().find(&by.token?, 0).ok()?.expires_at?;
+                let outlasts = new.expires_at.is_none_or(|at| at > own_expiry);
+                outlasts
+                    .then(|| "the new token stays valid after the one that you are using has expired".into())
+            }
+            UserChange::SetRules(_) | UserChange::AddRules(_) => {
+                let is_declared = self.user(name).ok()?.tokens.iter().any(|token| token.is_declared);
+                is_declared.then(|| {
+                    format!("{name} is declared in a file; change it, too, or user apply restores its rules")
+                })
+            }
+            UserChange::Add { token: None, .. } | UserChange::Remove | UserChange::RevokeToken(_) => None,
+        }
+    }
+
+    /// Makes the users and the quotas match a declaration, on behalf of `by`. With `dry_run`, nothing changes. Repeated
+    /// calls change nothing.
     ///
     /// # Errors
     /// Returns [`Reason::InvalidArgument`] if a user is invalid, and [`Reason::ClusterRefused`] if a token would belong
-    /// to two users, or if there would be too many users.
+    /// to two users, or if there would be too many users or quotas.
     pub async fn apply_users(
         &self,
-        declared: &[User],
-        prune: bool,
+        declaration: &Declaration,
+        dry_run: bool,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<v1::ApplyUsersResponse> {
+        self.update(&|users| declared::plan(users, declaration, unix_ms()), dry_run, by, deadline).await
+    }
+
+    /// Like [`UserDirectory::apply_users`], for one quota.
+    pub async fn set_quota(
+        &self,
+        update: QuotaUpdate,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<v1::SetQuotaResponse> {
+        let plan = |users: &meta::Users| {
+            let mut plan = Plan::default();
+            plan.set_quota(users, update.clone());
+            plan
+        };
+        let applied = self.update(&plan, false, by, deadline).await?;
+        Ok(v1::SetQuotaResponse {
+            changed: !applied.differences.is_empty(),
+            outdated_nodes: applied.outdated_nodes,
+        })
+    }
+
+    async fn update(
+        &self,
+        plan: &(dyn Fn(&meta::Users) -> Plan + Sync),
         dry_run: bool,
         by: &Actor,
         deadline: Instant,
@@ -215,14 +266,17 @@ impl UserDirectory {
         let _call = self.router.leaders.enter()?;
         loop {
             let mut users = self.current_users(by, deadline).await?;
-            let (revision, plan) = (users.revision, declared::plan(&users, declared, prune));
-            let command = meta::Command::UpdateUsers { revision, updates: plan.updates.clone() };
+            let revision = users.revision;
+            let Plan { updates, quotas, differences, undeclared, warnings } = plan(&users);
+            let command =
+                meta::Command::UpdateUsers { revision, updates: updates.clone(), quotas: quotas.clone() };
             meta::check_bounds(&command).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
-            users.update(revision, plan.updates).map_err(|why| Error::new(Reason::ClusterRefused, why))?;
+            users.update(revision, updates, quotas).map_err(|why| Error::new(Reason::ClusterRefused, why))?;
             let mut response = v1::ApplyUsersResponse {
-                differences: plan.differences,
-                undeclared_users: plan.undeclared,
+                differences,
+                undeclared_users: undeclared,
                 outdated_nodes: Vec::new(),
+                warnings,
             };
             if dry_run {
                 return Ok(response);
@@ -242,7 +296,7 @@ impl UserDirectory {
 
     /// Returns the users with all changes that were complete before the call. This node's own copy may lag.
     async fn current_users(&self, by: &Actor, deadline: Instant) -> Result<meta::Users> {
-        let read = meta::Command::UpdateUsers { revision: 0, updates: Vec::new() };
+        let read = meta::Command::UpdateUsers { revision: 0, updates: Vec::new(), quotas: Vec::new() };
         // The command changes nothing, so its outcome does not matter to the caller.
         let revision = self.propose(by, APPLY, read, deadline).await.map_err(|error| match error.reason {
             Reason::OutcomeUnknown => Error::new(Reason::Unavailable, error.message),

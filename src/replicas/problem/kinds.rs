@@ -335,3 +335,17 @@ pub const POOL_EXHAUSTED: Kind = Kind {
     title: "{nodes} rejects calls",
     fix: "reduce the load of its clients, or raise the setting memory",
 };
+
+pub const TOKEN_EXPIRING: Kind = Kind {
+    reason: "TOKEN_EXPIRING",
+    severity: Severity::Notice,
+    title: "A token expires soon",
+    fix: "make sure that its clients have a newer one; if there is none, run rushkvctl user rotate",
+};
+
+pub const QUOTA_EXCEEDED: Kind = Kind {
+    reason: "QUOTA_EXCEEDED",
+    severity: Severity::Notice,
+    title: "A prefix has used up its quota",
+    fix: "delete some of its keys, or raise the limit with rushkvctl quota set",
+};

@@ -130,9 +130,8 @@ impl Participant<'_> {
         let procedure = |_: &mut Overlay| void_command();
         let (procedure, demand) =
             (Some(Box::new(procedure) as raft::Procedure), demand(call, Needs::Nothing));
-        let answer = replicas
-            .replicate(replica, request.clone(), procedure, Some(attempt), demand, call.deadline)
-            .await?;
+        let answer =
+            replicas.replicate(replica, request.clone(), procedure, Some(attempt), demand, call).await?;
         match kv::decode_response(&answer) {
             Ok(kv::Response::Decided(reply)) => kv::txn::decode_reply(&reply).map(Some),
             Ok(kv::Response::Misplaced) => Ok(None),
@@ -170,9 +169,8 @@ impl Participant<'_> {
         let Participant { replicas, partition, ref replica, call } = *self;
         replicas.check_intact(partition, replica)?;
         let command = kv::encode_command(&kv::Command::Forget(attempts));
-        let answer = replicas
-            .replicate(replica, command, None, None, demand(call, Needs::Nothing), call.deadline)
-            .await?;
+        let answer =
+            replicas.replicate(replica, command, None, None, demand(call, Needs::Nothing), call).await?;
         match kv::decode_response(&answer) {
             Ok(kv::Response::Done) => Ok(()),
             other => Err(replicas.refusal(partition, other, [].iter())),
@@ -228,9 +226,11 @@ impl Participant<'_> {
     {
         let Participant { replicas, partition, ref replica, call } = *self;
         let totals = replica.totals.clone();
+        let quotas = replicas.full_quotas();
         let (sender, mut planned) = oneshot::channel();
         let procedure = move |overlay: &mut Overlay| {
-            let context = Context { assignment: totals.assignment(), pending: &totals.pending };
+            let context =
+                Context { assignment: totals.assignment(), pending: &totals.pending, quotas: &quotas };
             let (command, result) = match procedure(context, overlay) {
                 Ok((command, result)) => (kv::encode_command(&command), Ok(result)),
                 Err(failure) => (void_command(), Err(failure)),
@@ -239,9 +239,8 @@ impl Participant<'_> {
             let _ = sender.send(result);
             command
         };
-        let answer = replicas
-            .replicate(replica, request, Some(Box::new(procedure)), attempt, demand, call.deadline)
-            .await?;
+        let answer =
+            replicas.replicate(replica, request, Some(Box::new(procedure)), attempt, demand, call).await?;
         // There is no result if the procedure has not run.
         let result = planned.try_recv().ok().transpose().map_err(|failure| self.evaluation_error(failure))?;
         match (kv::decode_response(&answer), result) {
@@ -324,7 +323,7 @@ fn budget_deadline(until: Option<Instant>, deadline: Deadline) -> Deadline {
 
 /// Returns the demand of a call's user.
 pub(super) fn demand(call: &Call, needs: Needs) -> Demand {
-    Demand { needs, user: call.user.client(), ..Demand::default() }
+    Demand { needs, user: call.user.client(), waits: Some(call.waits.clone()), ..Demand::default() }
 }
 
 /// Returns a command that has no effect at any index.

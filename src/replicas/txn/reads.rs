@@ -15,6 +15,7 @@ use crate::raft::{Keyspace, KeyspaceView, Needs, Overlay};
 use crate::replicas::{Replica, Replicas, costs};
 use crate::request::{Consistency, Deadline};
 use crate::types::PartitionId;
+use crate::waits::Wait;
 
 /// A read that has waited for the locks in its way. The default is for stale reads, which ignore locks.
 #[derive(Debug, Default)]
@@ -84,10 +85,11 @@ impl Participant<'_> {
         read: impl FnOnce(&Frozen, Option<Assignment>, &mut Overlay) -> Evaluated<T> + Send + 'static,
     ) -> Result<T> {
         let Participant { replicas, partition, call, .. } = *self;
-        let (replica, keyspace) =
-            replicas.readable_replica(partition, Consistency::Linearizable, call.deadline).await?;
+        let confirmed = replicas.readable_replica(partition, Consistency::Linearizable, call.deadline);
+        let (replica, keyspace) = call.waits.during(Wait::Replication, confirmed).await?;
         let cleared =
-            replicas.await_locks(partition, (&replica, &keyspace), Wanted::Tags(tags), call.deadline).await?;
+            replicas.await_locks(partition, (&replica, &keyspace), Wanted::Tags(tags), call.deadline);
+        let cleared = call.waits.during(Wait::Lock, cleared).await?;
         // Like a page of a scan, the results can be large before they are counted.
         let permit = replicas.work.wait_for_turn(Kind::Scan, costs::PAGE, call).await?;
         let (view, index) = replicas.leader_view(partition, &replica, call.deadline).await?;
@@ -96,7 +98,7 @@ impl Participant<'_> {
             let frozen = cleared.frozen_in(&view)?;
             read(&frozen, assignment, &mut Overlay::new(keyspace, Some(view), index))
         };
-        let result = permit.run(read).await?;
+        let result = call.waits.during(Wait::Disk, permit.run(read)).await?;
         self.check_tags(&replica, tags)?;
         result.map_err(|failure| self.evaluation_error(failure))
     }
@@ -105,8 +107,8 @@ impl Participant<'_> {
     pub(super) async fn validate(&self, validity: Validity) -> Result<Answer> {
         let Participant { replicas, partition, call, .. } = *self;
         let Validity { tags, revision, alive_until } = validity;
-        let (replica, _) =
-            replicas.readable_replica(partition, Consistency::Linearizable, call.deadline).await?;
+        let confirmed = replicas.readable_replica(partition, Consistency::Linearizable, call.deadline);
+        let (replica, _) = call.waits.during(Wait::Replication, confirmed).await?;
         // Look at the locks first. One that is gone has left its changes in the feed.
         let is_locked = replica.pending.locks.blocker(&Needs::Write(tags.clone())).is_some();
         // With this view, the feed has all that any reader can have seen.

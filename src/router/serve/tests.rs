@@ -72,6 +72,8 @@ fn examples(partition: PartitionId, revision: u64) -> Vec<PeerRequest> {
         NodeRequest::Compare(partition),
         NodeRequest::Scrub,
         NodeRequest::Compact,
+        NodeRequest::Usage,
+        NodeRequest::Top,
     ];
     let attempt = AttemptId { cluster: 1, number: 2 };
     let steps = [
@@ -105,8 +107,10 @@ async fn send(node: &Node, header: Header, request: &PeerRequest, used_up: Resou
     let _held = pools.share(Some("greedy"), None).reserve_unchecked(used_up, POOL_BYTES);
     let connection = pools.share(None, None);
     let deadlines = Deadlines::new(Instant::now(), TIMEOUT);
-    let (response, memory) =
-        node.peer_service.serve(encode(&(header, request)), &connection, deadlines, node).await?;
+    let (response, memory) = node
+        .peer_service
+        .serve(encode(&(header, request)), &connection, deadlines, Default::default(), node)
+        .await?;
     assert_eq!(memory.amount(), response.len());
     Ok(response.len())
 }

@@ -29,6 +29,7 @@ use crate::replicas::{ClusterView, Commit, Replicas};
 use crate::request::{Attempt, Deadline, Routed};
 use crate::types::{NodeId, PartitionId};
 use crate::version::FIRST_VERSION;
+use crate::waits::Wait;
 
 /// Routes transactions, and coordinates those whose home this node leads.
 #[derive(Debug)]
@@ -129,6 +130,7 @@ impl Transactions {
                 }
                 result => return result,
             }
+            let _waiting = call.waits.begin(Wait::Replication);
             sleep(PAUSE).await;
         }
     }

@@ -33,11 +33,12 @@ any user, and health checks need no token. For clients without reflection, `make
 ";
 
 /// The files that define the public API. The other files define calls between nodes, which may change at any time.
-const FILES: [&str; 6] = [
+const FILES: [&str; 7] = [
     "rushkv/v1/kv.proto",
     "rushkv/v1/cluster.proto",
     "rushkv/v1/maintenance.proto",
     "rushkv/v1/users.proto",
+    "rushkv/v1/usage.proto",
     "rushkv/v1/backup.proto",
     "rushkv.proto",
 ];

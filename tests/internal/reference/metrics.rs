@@ -19,7 +19,7 @@ and alert rules that come with RushKV.
 
 /// The sections of the page: the prefix of the metric names, the title, and an introduction that applies to all metrics
 /// in the section.
-const SECTIONS: [(&str, &str, &str); 12] = [
+const SECTIONS: [(&str, &str, &str); 14] = [
     ("rushkv_build", "Build", ""),
     (
         "rushkv_grpc_",
@@ -27,6 +27,17 @@ const SECTIONS: [(&str, &str, &str); 12] = [
         "`service` and `method` are those of the API; other paths count as `unknown`. `code` is the name of the gRPC \
          status, such as `OK` or `UNAVAILABLE`. Calls that the client cancelled, or whose response it did not read, count \
          as `CANCELLED`. The calls of the Go version report failures in the response, so they count as `OK`.",
+    ),
+    (
+        "rushkv_user_",
+        "Users",
+        "The node that receives a call for keys counts it. `user` is the name in the audit log. The counters of a user end \
+         when it has had no connection to the node for an hour.",
+    ),
+    (
+        "rushkv_quota_",
+        "Quotas",
+        "Each node exports the usage in the whole cluster, so use `max`, not `sum`. `prefix` ends with `*`.",
     ),
     ("rushkv_node_", "Node", ""),
     ("rushkv_engine_", "Storage engine", ""),
@@ -117,7 +128,10 @@ fn register_all(registry: &prometheus::Registry) {
     crate::replicas::checkpoints::register(registry).unwrap();
     crate::compaction::register(registry).unwrap();
     crate::daemon::stderr::register(registry).unwrap();
-    crate::cluster::gauges::Gauges::register(registry).unwrap().info.with_label_values(&["", "", ""]);
+    let gauges = crate::cluster::gauges::Gauges::register(registry).unwrap();
+    gauges.info.with_label_values(&["", "", ""]);
+    gauges.teams.create_series();
+    crate::traffic::Traffic::register(registry).unwrap().user("");
     crate::integrity::consistency_check::Metrics::register(registry).unwrap();
     crate::integrity::scrub::Metrics::register(registry).unwrap();
     crate::router::metrics::Metrics::register(registry).unwrap();

@@ -425,3 +425,21 @@ tests:
             value: 1
           - labels: 'ALERTS{alertname="RushKVBackupOverdue", alertstate="firing", severity="warning", job="ahead"}'
             value: 1
+
+  - name: one quota is almost full, and one token expires soon
+    interval: 1m
+    input_series:
+      - {series: 'rushkv_quota_used_bytes{job="rushkv", instance="kv1", prefix="a/*"}', values: '95x20'}
+      - {series: 'rushkv_quota_limit_bytes{job="rushkv", instance="kv1", prefix="a/*"}', values: '100x20'}
+      - {series: 'rushkv_quota_used_bytes{job="rushkv", instance="kv1", prefix="b/*"}', values: '85x20'}
+      - {series: 'rushkv_quota_limit_bytes{job="rushkv", instance="kv1", prefix="b/*"}', values: '100x20'}
+      - {series: 'rushkv_user_token_expiry_timestamp_seconds{job="rushkv", instance="kv1", user="a"}', values: '500000x20'}
+      - {series: 'rushkv_user_token_expiry_timestamp_seconds{job="rushkv", instance="kv1", user="b"}', values: '700000x20'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - labels: 'ALERTS{alertname="RushKVQuotaAlmostFull", alertstate="firing", severity="warning", job="rushkv", prefix="a/*"}'
+            value: 1
+          - labels: 'ALERTS{alertname="RushKVTokenExpiring", alertstate="firing", severity="warning", job="rushkv", user="a"}'
+            value: 1

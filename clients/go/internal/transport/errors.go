@@ -26,6 +26,7 @@ const (
 	WrongCluster       = "WRONG_CLUSTER"
 	Moved              = "MOVED"
 	Overloaded         = "OVERLOADED"
+	QuotaExceeded      = "QUOTA_EXCEEDED"
 	ShuttingDown       = "SHUTTING_DOWN"
 	DeadlineExceeded   = "DEADLINE_EXCEEDED"
 	OutcomeUnknown     = "OUTCOME_UNKNOWN"

@@ -24,6 +24,7 @@ var sources = []string{
 	"rushkv/v1/cluster.proto",
 	"rushkv/v1/maintenance.proto",
 	"rushkv/v1/users.proto",
+	"rushkv/v1/usage.proto",
 	"rushkv/v1/backup.proto",
 }
 

@@ -21,6 +21,7 @@ from ._errors import (
     LockLost,
     LockTaken,
     OutcomeUnknown,
+    QuotaExceeded,
     Unavailable,
     WatchReset,
 )
@@ -68,6 +69,7 @@ __all__ = [
     "OutcomeUnknown",
     "Persist",
     "Put",
+    "QuotaExceeded",
     "Record",
     "Records",
     "Registration",

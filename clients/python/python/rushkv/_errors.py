@@ -42,6 +42,10 @@ class ConditionFailed(Error):
     """The condition of a write does not hold, or an addition is impossible. Nothing was written."""
 
 
+class QuotaExceeded(Error):
+    """The write would add data below a prefix that has used up its quota. Nothing was written."""
+
+
 class Unavailable(Error):
     """The cluster could not serve the call in time. Nothing was written, so you can try again."""
 
@@ -74,6 +78,7 @@ _CLASSES: dict[str, type[Error]] = {
     "UNAUTHENTICATED": AccessDenied,
     "PERMISSION_DENIED": AccessDenied,
     "PRECONDITION_FAILED": ConditionFailed,
+    "QUOTA_EXCEEDED": QuotaExceeded,
     "UNIMPLEMENTED": Error,
 }
 

@@ -8,13 +8,14 @@ mod schemas;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
-const PROTOS: [&str; 8] = [
+const PROTOS: [&str; 9] = [
     "rushkv.proto",
     "rushkv/v1/kv.proto",
     "rushkv/v1/cluster.proto",
     "rushkv/v1/transport.proto",
     "rushkv/v1/maintenance.proto",
     "rushkv/v1/users.proto",
+    "rushkv/v1/usage.proto",
     "rushkv/v1/backup.proto",
     "rushkv/v1/peer.proto",
 ];

@@ -51,6 +51,9 @@ pub enum Reason {
     /// Free disk space is below the reserve (`storage.disk_reserve`). Deletes are still accepted until half of the
     /// reserve is used.
     DiskLow,
+    /// The write would add data below a prefix that has used up its quota. The metadata contains the `prefix`, `used_bytes`
+    /// and `limit_bytes`.
+    QuotaExceeded,
     /// The node is stopping.
     ShuttingDown,
     /// The deadline expired. If the call was a write, it was never started.
@@ -130,7 +133,7 @@ pub const DOMAIN: &str = "rushkv";
 ///
 /// A reason with an unknown outcome never uses the status `UNAVAILABLE` (invariant 10), because proxies and gRPC's own
 /// retry policies retry calls that fail with this status. The write could then happen twice.
-pub const TABLE: [Row; 20] = {
+pub const TABLE: [Row; 21] = {
     use Happened::{No, Unknown};
     use Reason::*;
     use tonic::Code;
@@ -255,6 +258,15 @@ pub const TABLE: [Row; 20] = {
             "delete other files or enlarge the disk; deleting keys also frees space, usually within a minute",
         ),
         row(
+            QuotaExceeded,
+            "QUOTA_EXCEEDED",
+            Code::ResourceExhausted,
+            No,
+            4,
+            "the write would add data below a prefix that has used up its quota",
+            "delete keys below the prefix, or ask an administrator to raise the limit with rushkvctl quota set",
+        ),
+        row(
             ShuttingDown,
             "SHUTTING_DOWN",
             Code::Unavailable,
@@ -352,7 +364,7 @@ impl Reason {
             Unimplemented => StatusCode::NOT_IMPLEMENTED,
             Unavailable | WrongCluster | Moved | ShuttingDown | DeadlineExceeded | ReplicaCorrupted
             | PartitionHalted => StatusCode::SERVICE_UNAVAILABLE,
-            DiskLow => StatusCode::INSUFFICIENT_STORAGE,
+            DiskLow | QuotaExceeded => StatusCode::INSUFFICIENT_STORAGE,
         }
     }
 

@@ -10,8 +10,8 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use super::v1;
 use crate::error::Result;
 use crate::limits::{
-    ANCESTORS_MAX, BATCH_OPERATIONS_MAX, MEMBERS_MAX, PARTITIONS_MAX, PEER_FRAME_MESSAGES_MAX,
-    RULES_PER_USER_MAX, TOKENS_PER_USER_MAX, TXN_ITEMS_MAX, USERS_MAX, check_size,
+    ANCESTORS_MAX, BATCH_OPERATIONS_MAX, MEMBERS_MAX, PARTITIONS_MAX, PEER_FRAME_MESSAGES_MAX, QUOTAS_MAX,
+    REVOCATIONS_MAX, RULES_PER_USER_MAX, TOKENS_PER_USER_MAX, TXN_ITEMS_MAX, USERS_MAX, check_size,
 };
 
 /// What a list contains.
@@ -27,47 +27,68 @@ enum Items {
 pub(super) fn check<M: 'static>(message: &[u8]) -> Result<()> {
     use Items::{Numbers, Records};
     let partitions_max = PARTITIONS_MAX as usize;
-    // `path` contains the numbers of the fields that lead to the list. Each item takes at least one byte.
-    let list = |of: TypeId, path: &[u32], items, subject, max, unit| match of == TypeId::of::<M>()
-        && message.len() > max
-    {
-        true => check_size(subject, count(message, path, items).unwrap_or_else(|so_far| so_far), max, unit),
-        false => Ok(()),
-    };
-    let batch = TypeId::of::<v1::BatchWriteRequest>();
+    let batch = of::<M, v1::BatchWriteRequest>(message);
     list(batch, &[1], Records, "the batch has", BATCH_OPERATIONS_MAX, "operations")?;
     list(batch, &[3], Numbers, "the batch has", BATCH_OPERATIONS_MAX, "known revisions")?;
-    list(TypeId::of::<v1::BatchGetRequest>(), &[1], Records, "the batch has", BATCH_OPERATIONS_MAX, "keys")?;
-    list(TypeId::of::<v1::ScanRequest>(), &[9], Numbers, "the scan skips", partitions_max, "partitions")?;
+    list(
+        of::<M, v1::BatchGetRequest>(message),
+        &[1],
+        Records,
+        "the batch has",
+        BATCH_OPERATIONS_MAX,
+        "keys",
+    )?;
+    list(of::<M, v1::ScanRequest>(message), &[9], Numbers, "the scan skips", partitions_max, "partitions")?;
     for (field, unit) in [(1, "conditions"), (2, "operations"), (3, "operations")] {
-        let txn = |of, path: &[u32]| list(of, path, Records, "the transaction has", TXN_ITEMS_MAX, unit);
-        txn(TypeId::of::<v1::TxnRequest>(), &[field])?;
-        txn(TypeId::of::<v1::PipelineRequest>(), &[9, field])?;
+        let txn = |txn, path: &[u32]| list(txn, path, Records, "the transaction has", TXN_ITEMS_MAX, unit);
+        txn(of::<M, v1::TxnRequest>(message), &[field])?;
+        txn(of::<M, v1::PipelineRequest>(message), &[9, field])?;
     }
-    let check = TypeId::of::<v1::CheckConsistencyRequest>();
+    let check = of::<M, v1::CheckConsistencyRequest>(message);
     list(check, &[1], Numbers, "the check has", partitions_max, "partitions")?;
-    list(TypeId::of::<v1::AddUserRequest>(), &[2], Records, "the user has", RULES_PER_USER_MAX, "rules")?;
-    list(TypeId::of::<v1::SetRulesRequest>(), &[2], Records, "the user has", RULES_PER_USER_MAX, "rules")?;
-    let apply = TypeId::of::<v1::ApplyUsersRequest>();
+    list(of::<M, v1::AddUserRequest>(message), &[2], Records, "the user has", RULES_PER_USER_MAX, "rules")?;
+    list(of::<M, v1::SetRulesRequest>(message), &[2], Records, "the user has", RULES_PER_USER_MAX, "rules")?;
+    let apply = of::<M, v1::ApplyUsersRequest>(message);
     list(apply, &[1], Records, "the declaration has", USERS_MAX, "users")?;
     list(apply, &[1, 2], Records, "the declaration has", USERS_MAX * RULES_PER_USER_MAX, "rules")?;
     list(apply, &[1, 3], Records, "the declaration has", USERS_MAX * TOKENS_PER_USER_MAX, "tokens")?;
+    list(apply, &[4, 1], Records, "the declaration has", QUOTAS_MAX, "quotas")?;
     let (import, restore) =
-        (TypeId::of::<v1::ImportRecordsRequest>(), TypeId::of::<v1::FinishRestoreRequest>());
+        (of::<M, v1::ImportRecordsRequest>(message), of::<M, v1::FinishRestoreRequest>(message));
     list(import, &[6], Records, "the import has", BATCH_OPERATIONS_MAX, "changes")?;
     list(restore, &[2], Records, "the restore has", ANCESTORS_MAX, "ancestors")?;
     list(restore, &[3], Records, "the restore has", USERS_MAX, "users")?;
     list(restore, &[3, 2], Records, "the restore has", USERS_MAX * RULES_PER_USER_MAX, "rules")?;
     list(restore, &[3, 3], Records, "the restore has", USERS_MAX * TOKENS_PER_USER_MAX, "tokens")?;
     list(restore, &[4], Records, "the restore has", 64, "settings")?;
+    list(restore, &[5, 1], Numbers, "the restore has", REVOCATIONS_MAX, "revoked tokens")?;
+    list(restore, &[5, 2], Numbers, "the restore has", REVOCATIONS_MAX, "revoked tokens")?;
+    list(restore, &[6], Records, "the restore has", QUOTAS_MAX, "quotas")?;
     // Several entries of `peers` may lead to the same node.
-    list(TypeId::of::<v1::HelloRequest>(), &[1, 3], Records, "the node has", 2 * MEMBERS_MAX, "peers")?;
-    list(TypeId::of::<v1::HelloRequest>(), &[1, 7], Records, "the cluster has", MEMBERS_MAX, "members")?;
-    list(TypeId::of::<v1::PrepareRequest>(), &[1, 3], Records, "the cluster has", MEMBERS_MAX, "members")?;
-    list(TypeId::of::<v1::DissolveRequest>(), &[3], Records, "the cluster has", MEMBERS_MAX, "addresses")?;
-    list(TypeId::of::<v1::Frame>(), &[5, 2], Records, "the node has", MEMBERS_MAX, "links")?;
-    list(TypeId::of::<v1::Frame>(), &[5, 5], Numbers, "the node has", MEMBERS_MAX, "bad links")?;
-    list(TypeId::of::<v1::Frame>(), &[2], Records, "the frame has", PEER_FRAME_MESSAGES_MAX, "messages")
+    list(of::<M, v1::HelloRequest>(message), &[1, 3], Records, "the node has", 2 * MEMBERS_MAX, "peers")?;
+    list(of::<M, v1::HelloRequest>(message), &[1, 7], Records, "the cluster has", MEMBERS_MAX, "members")?;
+    list(of::<M, v1::PrepareRequest>(message), &[1, 3], Records, "the cluster has", MEMBERS_MAX, "members")?;
+    list(of::<M, v1::DissolveRequest>(message), &[3], Records, "the cluster has", MEMBERS_MAX, "addresses")?;
+    list(of::<M, v1::Frame>(message), &[5, 2], Records, "the node has", MEMBERS_MAX, "links")?;
+    list(of::<M, v1::Frame>(message), &[5, 5], Numbers, "the node has", MEMBERS_MAX, "bad links")?;
+    list(of::<M, v1::Frame>(message), &[2], Records, "the frame has", PEER_FRAME_MESSAGES_MAX, "messages")
+}
+
+/// Returns a message of type `M` if that is `Expected`, and otherwise an empty one.
+#[inline]
+fn of<M: 'static, Expected: 'static>(message: &[u8]) -> &[u8] {
+    if TypeId::of::<M>() == TypeId::of::<Expected>() { message } else { &[] }
+}
+
+/// Checks one list. `path` contains the numbers of the fields that lead to it.
+// Only inlining removes the lists of all other types, which would take a twentieth of the instructions of a get.
+#[inline(always)]
+fn list(message: &[u8], path: &[u32], items: Items, subject: &str, max: usize, unit: &str) -> Result<()> {
+    // Each item takes at least one byte.
+    match message.len() > max {
+        true => check_size(subject, count(message, path, items).unwrap_or_else(|so_far| so_far), max, unit),
+        false => Ok(()),
+    }
 }
 
 /// Counts the items of the list at `path`. If the message is malformed, the error contains the number of items before

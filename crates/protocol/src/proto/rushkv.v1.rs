@@ -4796,6 +4796,616 @@ pub mod maintenance_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopResponse {
+    /// The busiest first, as in the next two lists.
+    #[prost(message, repeated, tag = "1")]
+    pub users: ::prost::alloc::vec::Vec<UserLoad>,
+    /// Up to 20. Keys and partitions are estimated from one call in 32, without scans and watches.
+    #[prost(message, repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<KeyLoad>,
+    /// Up to 20.
+    #[prost(message, repeated, tag = "3")]
+    pub partitions: ::prost::alloc::vec::Vec<PartitionLoad>,
+    /// Up to 50 calls that took at least 100 ms, newest first. A node keeps the slowest one of each user and second.
+    #[prost(message, repeated, tag = "4")]
+    pub slow_calls: ::prost::alloc::vec::Vec<SlowCall>,
+    #[prost(message, repeated, tag = "5")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeLoad>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UserLoad {
+    /// As in AuditEntry.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(double, tag = "2")]
+    pub calls_per_second: f64,
+    /// Failed preconditions are no errors.
+    #[prost(double, tag = "3")]
+    pub errors_per_second: f64,
+    /// Keys and values from and to the user's clients.
+    #[prost(double, tag = "4")]
+    pub received_bytes_per_second: f64,
+    #[prost(double, tag = "5")]
+    pub sent_bytes_per_second: f64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyLoad {
+    /// The first 256 bytes. Not set if the caller may not read the key.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub key: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    #[prost(double, tag = "3")]
+    pub reads_per_second: f64,
+    #[prost(double, tag = "4")]
+    pub writes_per_second: f64,
+    /// The user who has made most of these calls, if there is one, or else one of the users.
+    #[prost(string, tag = "5")]
+    pub user: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PartitionLoad {
+    #[prost(uint32, tag = "1")]
+    pub partition: u32,
+    /// The name of the node. Empty if it is unknown.
+    #[prost(string, tag = "2")]
+    pub leader: ::prost::alloc::string::String,
+    /// Each key of a batch or a transaction counts.
+    #[prost(double, tag = "3")]
+    pub calls_per_second: f64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlowCall {
+    /// When the call ended, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "1")]
+    pub at_unix_ms: u64,
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// A method of Kv, such as "Put". For "Scan", this is one page.
+    #[prost(string, tag = "3")]
+    pub method: ::prost::alloc::string::String,
+    /// The first key of the call, as in KeyLoad, and its partition. A scan has neither.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub key: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(uint32, optional, tag = "5")]
+    pub partition: ::core::option::Option<u32>,
+    /// The node that has run the slowest part of the call.
+    #[prost(string, tag = "6")]
+    pub node: ::prost::alloc::string::String,
+    /// The reason of the error. Empty after a success.
+    #[prost(string, tag = "7")]
+    pub error: ::prost::alloc::string::String,
+    /// The sum of the next four fields.
+    #[prost(uint32, tag = "8")]
+    pub total_ms: u32,
+    /// Waiting for a processor, for memory or for the user's turn, and the way to the leader.
+    #[prost(uint32, tag = "9")]
+    pub queue_ms: u32,
+    /// Waiting for keys that a transaction across partitions has locked.
+    #[prost(uint32, tag = "10")]
+    pub lock_ms: u32,
+    /// Reading records, and slow writes to the log of that node.
+    #[prost(uint32, tag = "11")]
+    pub disk_ms: u32,
+    /// Waiting for a leader, and until a majority has confirmed a read, or a write is committed and applied.
+    #[prost(uint32, tag = "12")]
+    pub replication_ms: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeLoad {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// If false, the calls that this node has received are missing from all lists.
+    #[prost(bool, tag = "2")]
+    pub is_reachable: bool,
+    /// Calls that the node has received from clients.
+    #[prost(double, tag = "3")]
+    pub calls_per_second: f64,
+    /// The mean time of an fsync of its log, or that of one that hangs. Not set if there was none.
+    #[prost(double, optional, tag = "4")]
+    pub fsync_ms: ::core::option::Option<f64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Quota {
+    /// Up to 256 bytes, without "*". The empty prefix stands for all keys.
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    /// For the keys and values below the prefix, each counted once.
+    #[prost(uint64, tag = "2")]
+    pub limit_bytes: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListQuotasRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListQuotasResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub quotas: ::prost::alloc::vec::Vec<QuotaUsage>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QuotaUsage {
+    /// As in Quota.
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub limit_bytes: u64,
+    /// From the limit on, writes that add data fail with QUOTA_EXCEEDED.
+    #[prost(uint64, tag = "3")]
+    pub used_bytes: u64,
+    /// Whether all partitions have been counted. Until then, the usage is too low.
+    #[prost(bool, tag = "4")]
+    pub is_complete: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetQuotaRequest {
+    /// As in Quota.
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    #[prost(oneof = "set_quota_request::Change", tags = "2, 3")]
+    pub change: ::core::option::Option<set_quota_request::Change>,
+}
+/// Nested message and enum types in `SetQuotaRequest`.
+pub mod set_quota_request {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Change {
+        #[prost(uint64, tag = "2")]
+        LimitBytes(u64),
+        /// Must be true.
+        #[prost(bool, tag = "3")]
+        Remove(bool),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetQuotaResponse {
+    /// Whether the quota was different before.
+    #[prost(bool, tag = "1")]
+    pub changed: bool,
+    /// As in ChangeUserResponse.
+    #[prost(string, repeated, tag = "2")]
+    pub outdated_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Generated client implementations.
+pub mod usage_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    #[derive(Debug, Clone)]
+    pub struct UsageClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl UsageClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> UsageClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> UsageClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            UsageClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the calls for keys of the last ten seconds, and the slow ones of the last five minutes, from all nodes.
+        pub async fn top(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TopRequest>,
+        ) -> std::result::Result<tonic::Response<super::TopResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Usage/Top");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Usage", "Top"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns all quotas with their usage, as the responding node knows them.
+        pub async fn list_quotas(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListQuotasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListQuotasResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Usage/ListQuotas",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Usage", "ListQuotas"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Adds, changes or removes the quota of a prefix. Repeating the call has no effect.
+        pub async fn set_quota(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetQuotaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetQuotaResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Usage/SetQuota");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Usage", "SetQuota"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(any(test, feature = "server"))]
+pub mod usage_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with UsageServer.
+    #[async_trait]
+    pub trait Usage: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the calls for keys of the last ten seconds, and the slow ones of the last five minutes, from all nodes.
+        async fn top(
+            &self,
+            request: tonic::Request<super::TopRequest>,
+        ) -> std::result::Result<tonic::Response<super::TopResponse>, tonic::Status>;
+        /// Returns all quotas with their usage, as the responding node knows them.
+        async fn list_quotas(
+            &self,
+            request: tonic::Request<super::ListQuotasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListQuotasResponse>,
+            tonic::Status,
+        >;
+        /// Adds, changes or removes the quota of a prefix. Repeating the call has no effect.
+        async fn set_quota(
+            &self,
+            request: tonic::Request<super::SetQuotaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetQuotaResponse>,
+            tonic::Status,
+        >;
+    }
+    #[derive(Debug)]
+    pub struct UsageServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> UsageServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for UsageServer<T>
+    where
+        T: Usage,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/rushkv.v1.Usage/Top" => {
+                    #[allow(non_camel_case_types)]
+                    struct TopSvc<T: Usage>(pub Arc<T>);
+                    impl<T: Usage> tonic::server::UnaryService<super::TopRequest>
+                    for TopSvc<T> {
+                        type Response = super::TopResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TopRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Usage>::top(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TopSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Usage/ListQuotas" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListQuotasSvc<T: Usage>(pub Arc<T>);
+                    impl<T: Usage> tonic::server::UnaryService<super::ListQuotasRequest>
+                    for ListQuotasSvc<T> {
+                        type Response = super::ListQuotasResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListQuotasRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Usage>::list_quotas(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListQuotasSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Usage/SetQuota" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetQuotaSvc<T: Usage>(pub Arc<T>);
+                    impl<T: Usage> tonic::server::UnaryService<super::SetQuotaRequest>
+                    for SetQuotaSvc<T> {
+                        type Response = super::SetQuotaResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetQuotaRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Usage>::set_quota(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetQuotaSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for UsageServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "rushkv.v1.Usage";
+    impl<T> tonic::server::NamedService for UsageServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct User {
     #[prost(string, tag = "1")]
@@ -4889,17 +5499,27 @@ pub struct ChangeUserResponse {
     /// not use TLS.
     #[prost(string, tag = "2")]
     pub cluster_url: ::prost::alloc::string::String,
+    /// Consequences that the caller may not expect, for people.
+    #[prost(string, repeated, tag = "3")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ApplyUsersRequest {
     #[prost(message, repeated, tag = "1")]
     pub users: ::prost::alloc::vec::Vec<DeclaredUser>,
-    /// Remove the users that are not declared.
+    /// Remove the users that are not declared. If quotas is set, remove the other quotas, too.
     #[prost(bool, tag = "2")]
     pub prune: bool,
     /// Only return the differences.
     #[prost(bool, tag = "3")]
     pub dry_run: bool,
+    #[prost(message, optional, tag = "4")]
+    pub quotas: ::core::option::Option<DeclaredQuotas>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeclaredQuotas {
+    #[prost(message, repeated, tag = "1")]
+    pub quotas: ::prost::alloc::vec::Vec<Quota>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeclaredUser {
@@ -4908,7 +5528,7 @@ pub struct DeclaredUser {
     /// As in User.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub rules: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// As in NewToken. These tokens do not expire.
+    /// As in NewToken. New tokens do not expire.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub token_hashes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
@@ -4923,15 +5543,20 @@ pub struct ApplyUsersResponse {
     /// As in ChangeUserResponse.
     #[prost(string, repeated, tag = "3")]
     pub outdated_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Where the result differs from the declaration because of a token that was revoked or expires, for people.
+    #[prost(string, repeated, tag = "4")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UserDifference {
+    /// Empty for a quota.
     #[prost(string, tag = "1")]
     pub user: ::prost::alloc::string::String,
-    /// "add user", "remove user", "add rule", "remove rule", "add token", "revoke token" or "remove expiry".
+    /// "add user", "remove user", "add rule", "remove rule", "add token", "revoke token", "declare token" (the user
+    /// had it before), "add quota", "raise quota", "lower quota" or "remove quota".
     #[prost(string, tag = "2")]
     pub action: ::prost::alloc::string::String,
-    /// The rule, or the id of the token. Empty for the user itself.
+    /// The rule, the id of the token, or the prefix and its limit. Empty for the user itself.
     #[prost(string, tag = "3")]
     pub subject: ::prost::alloc::string::String,
 }
@@ -5194,6 +5819,7 @@ pub mod users_client {
             self.inner.unary(req, path, codec).await
         }
         /// Makes the users match a declaration, in one step. Each declared user gets exactly its rules and its tokens.
+        /// If one of these tokens was revoked or has an expiry, it stays so, and the user also keeps its other live tokens.
         pub async fn apply_users(
             &mut self,
             request: impl tonic::IntoRequest<super::ApplyUsersRequest>,
@@ -5306,6 +5932,7 @@ pub mod users_server {
             tonic::Status,
         >;
         /// Makes the users match a declaration, in one step. Each declared user gets exactly its rules and its tokens.
+        /// If one of these tokens was revoked or has an expiry, it stays so, and the user also keeps its other live tokens.
         async fn apply_users(
             &self,
             request: tonic::Request<super::ApplyUsersRequest>,
@@ -5816,6 +6443,10 @@ pub struct Cut {
     pub metadata_revision: u64,
     #[prost(message, repeated, tag = "9")]
     pub targets: ::prost::alloc::vec::Vec<BackupTarget>,
+    #[prost(message, optional, tag = "10")]
+    pub revocations: ::core::option::Option<SavedRevocations>,
+    #[prost(message, repeated, tag = "11")]
+    pub quotas: ::prost::alloc::vec::Vec<Quota>,
 }
 /// A target that the cluster has used.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5879,6 +6510,17 @@ pub struct SavedToken {
     pub created_at_unix_ms: u64,
     #[prost(uint64, optional, tag = "3")]
     pub expires_at_unix_ms: ::core::option::Option<u64>,
+    /// Whether Users.ApplyUsers has named the token.
+    #[prost(bool, tag = "4")]
+    pub is_declared: bool,
+}
+/// Revoked and expired tokens, oldest first. Each is the first 8 bytes of its hash, as a big-endian number.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SavedRevocations {
+    #[prost(uint64, repeated, tag = "1")]
+    pub declared: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, repeated, tag = "2")]
+    pub others: ::prost::alloc::vec::Vec<u64>,
 }
 /// The new stored record of a key, or its removal.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6046,7 +6688,7 @@ pub struct BeginRestoreResponse {
     /// The restore that is in progress, if there is one.
     #[prost(message, optional, tag = "1")]
     pub restore: ::core::option::Option<Restore>,
-    /// The state of this cluster, without the tokens of its users.
+    /// The state of this cluster, with only the first 8 bytes of the hash of each token.
     #[prost(message, optional, tag = "2")]
     pub cluster: ::core::option::Option<Cut>,
     /// The nodes that have responded. Only after a dry run.
@@ -6117,6 +6759,12 @@ pub struct FinishRestoreRequest {
     /// The settings "replicas" and "partitions" are ignored.
     #[prost(message, repeated, tag = "4")]
     pub settings: ::prost::alloc::vec::Vec<Setting>,
+    /// No user keeps or gets one of these tokens.
+    #[prost(message, optional, tag = "5")]
+    pub revocations: ::core::option::Option<SavedRevocations>,
+    /// A quota is skipped if its prefix has one.
+    #[prost(message, repeated, tag = "6")]
+    pub quotas: ::prost::alloc::vec::Vec<Quota>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishRestoreResponse {}
@@ -7180,6 +7828,13 @@ pub struct PeerCall {
 pub struct PeerReply {
     #[prost(uint64, tag = "1")]
     pub id: u64,
+    /// Where the time of the request went, as in SlowCall.
+    #[prost(uint32, tag = "5")]
+    pub lock_ms: u32,
+    #[prost(uint32, tag = "6")]
+    pub disk_ms: u32,
+    #[prost(uint32, tag = "7")]
+    pub replication_ms: u32,
     #[prost(oneof = "peer_reply::Outcome", tags = "2, 3, 4")]
     pub outcome: ::core::option::Option<peer_reply::Outcome>,
 }

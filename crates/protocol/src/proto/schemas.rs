@@ -4,7 +4,7 @@ static ADD_REQUEST: Schema = Schema { name: "AddRequest", fields: &[(1, None), (
 static ADD_TOKEN_REQUEST: Schema = Schema { name: "AddTokenRequest", fields: &[(1, None), (2, Some(&NEW_TOKEN)), (3, None)] };
 static ADD_USER_REQUEST: Schema = Schema { name: "AddUserRequest", fields: &[(1, None), (2, None), (3, Some(&NEW_TOKEN))] };
 static APPLY_PLAN_REQUEST: Schema = Schema { name: "ApplyPlanRequest", fields: &[(1, None)] };
-static APPLY_USERS_REQUEST: Schema = Schema { name: "ApplyUsersRequest", fields: &[(1, Some(&DECLARED_USER)), (2, None), (3, None)] };
+static APPLY_USERS_REQUEST: Schema = Schema { name: "ApplyUsersRequest", fields: &[(1, Some(&DECLARED_USER)), (2, None), (3, None), (4, Some(&DECLARED_QUOTAS))] };
 static BATCH_GET_REQUEST: Schema = Schema { name: "BatchGetRequest", fields: &[(1, None), (2, None)] };
 static BATCH_WRITE_REQUEST: Schema = Schema { name: "BatchWriteRequest", fields: &[(1, Some(&WRITE_OPERATION)), (2, None), (3, None)] };
 static BEGIN_RESTORE_REQUEST: Schema = Schema { name: "BeginRestoreRequest", fields: &[(1, Some(&RESTORE)), (2, None), (3, None)] };
@@ -15,10 +15,11 @@ static COMPACT_REQUEST: Schema = Schema { name: "CompactRequest", fields: &[(1, 
 static CONDITION: Schema = Schema { name: "Condition", fields: &[(1, None), (2, None), (8, None), (9, None), (3, None), (4, None), (5, None), (6, None), (7, Some(&UNCHANGED))] };
 static CONTROL_MOVES_REQUEST: Schema = Schema { name: "ControlMovesRequest", fields: &[(1, None), (2, None), (3, None)] };
 static COPY_POSITION: Schema = Schema { name: "CopyPosition", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None)] };
+static DECLARED_QUOTAS: Schema = Schema { name: "DeclaredQuotas", fields: &[(1, Some(&QUOTA))] };
 static DECLARED_USER: Schema = Schema { name: "DeclaredUser", fields: &[(1, None), (2, None), (3, None)] };
 static DELETE_REQUEST: Schema = Schema { name: "DeleteRequest", fields: &[(1, None), (2, Some(&PRECONDITION)), (3, None), (4, None)] };
 static DRAIN_REQUEST: Schema = Schema { name: "DrainRequest", fields: &[(1, None), (2, None)] };
-static FINISH_RESTORE_REQUEST: Schema = Schema { name: "FinishRestoreRequest", fields: &[(1, None), (2, None), (3, Some(&SAVED_USER)), (4, Some(&SETTING))] };
+static FINISH_RESTORE_REQUEST: Schema = Schema { name: "FinishRestoreRequest", fields: &[(1, None), (2, None), (3, Some(&SAVED_USER)), (4, Some(&SETTING)), (5, Some(&SAVED_REVOCATIONS)), (6, Some(&QUOTA))] };
 static GET_REQUEST: Schema = Schema { name: "GetRequest", fields: &[(1, None), (2, None)] };
 static IDENTIFY_REQUEST: Schema = Schema { name: "IdentifyRequest", fields: &[] };
 static IMPORT_RECORDS_REQUEST: Schema = Schema { name: "ImportRecordsRequest", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, Some(&CHANGE))] };
@@ -28,6 +29,7 @@ static LEASE_TARGET_REQUEST: Schema = Schema { name: "LeaseTargetRequest", field
 static LEAVE_REQUEST: Schema = Schema { name: "LeaveRequest", fields: &[(1, None)] };
 static LIST_AUDIT_LOG_REQUEST: Schema = Schema { name: "ListAuditLogRequest", fields: &[] };
 static LIST_MOVES_REQUEST: Schema = Schema { name: "ListMovesRequest", fields: &[] };
+static LIST_QUOTAS_REQUEST: Schema = Schema { name: "ListQuotasRequest", fields: &[] };
 static LIST_USERS_REQUEST: Schema = Schema { name: "ListUsersRequest", fields: &[] };
 static LOCATE_KEY_REQUEST: Schema = Schema { name: "LocateKeyRequest", fields: &[(1, None)] };
 static NEW_TOKEN: Schema = Schema { name: "NewToken", fields: &[(1, None), (2, None)] };
@@ -36,19 +38,23 @@ static PIPELINE_REQUEST: Schema = Schema { name: "PipelineRequest", fields: &[(1
 static PLAN_CHANGE_REQUEST: Schema = Schema { name: "PlanChangeRequest", fields: &[(1, None)] };
 static PRECONDITION: Schema = Schema { name: "Precondition", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None)] };
 static PUT_REQUEST: Schema = Schema { name: "PutRequest", fields: &[(1, None), (2, None), (3, Some(&PRECONDITION)), (4, None), (5, None), (6, None), (7, None)] };
+static QUOTA: Schema = Schema { name: "Quota", fields: &[(1, None), (2, None)] };
 static READ_CHANGES_REQUEST: Schema = Schema { name: "ReadChangesRequest", fields: &[(1, Some(&COPY_POSITION)), (2, None), (3, None)] };
 static REJOIN_REQUEST: Schema = Schema { name: "RejoinRequest", fields: &[(1, None)] };
 static REMOVE_USER_REQUEST: Schema = Schema { name: "RemoveUserRequest", fields: &[(1, None)] };
 static REPORT_BACKUP_REQUEST: Schema = Schema { name: "ReportBackupRequest", fields: &[(1, None), (2, None), (3, None), (4, Some(&VERIFIED_POINT)), (5, None)] };
 static RESTORE: Schema = Schema { name: "Restore", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None)] };
 static REVOKE_TOKEN_REQUEST: Schema = Schema { name: "RevokeTokenRequest", fields: &[(1, None), (2, None)] };
-static SAVED_TOKEN: Schema = Schema { name: "SavedToken", fields: &[(1, None), (2, None), (3, None)] };
+static SAVED_REVOCATIONS: Schema = Schema { name: "SavedRevocations", fields: &[(1, None), (2, None)] };
+static SAVED_TOKEN: Schema = Schema { name: "SavedToken", fields: &[(1, None), (2, None), (3, None), (4, None)] };
 static SAVED_USER: Schema = Schema { name: "SavedUser", fields: &[(1, None), (2, None), (3, Some(&SAVED_TOKEN))] };
 static SCAN_REQUEST: Schema = Schema { name: "ScanRequest", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None), (7, None), (8, None), (9, None), (10, None)] };
 static SCRUB_REQUEST: Schema = Schema { name: "ScrubRequest", fields: &[] };
 static SETTING: Schema = Schema { name: "Setting", fields: &[(1, None), (2, None)] };
+static SET_QUOTA_REQUEST: Schema = Schema { name: "SetQuotaRequest", fields: &[(1, None), (2, None), (3, None)] };
 static SET_RULES_REQUEST: Schema = Schema { name: "SetRulesRequest", fields: &[(1, None), (2, None), (3, None)] };
 static TAKE_CUT_REQUEST: Schema = Schema { name: "TakeCutRequest", fields: &[(1, None)] };
+static TOP_REQUEST: Schema = Schema { name: "TopRequest", fields: &[] };
 static TOUCH_REQUEST: Schema = Schema { name: "TouchRequest", fields: &[(1, None), (2, None), (3, Some(&PRECONDITION)), (4, None), (5, None), (6, None)] };
 static TXN_OPERATION: Schema = Schema { name: "TxnOperation", fields: &[(1, Some(&PUT_REQUEST)), (2, Some(&DELETE_REQUEST)), (3, Some(&TOUCH_REQUEST)), (4, Some(&ADD_REQUEST)), (5, Some(&GET_REQUEST)), (6, Some(&TXN_SCAN))] };
 static TXN_REQUEST: Schema = Schema { name: "TxnRequest", fields: &[(1, Some(&CONDITION)), (2, Some(&TXN_OPERATION)), (3, Some(&TXN_OPERATION)), (4, None), (5, None)] };
@@ -90,6 +96,9 @@ fn schema_of<M: 'static>() -> Option<&'static Schema> {
     if TypeId::of::<M>() == TypeId::of::<v1::ApplyPlanRequest>() { return Some(&APPLY_PLAN_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ListMovesRequest>() { return Some(&LIST_MOVES_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ControlMovesRequest>() { return Some(&CONTROL_MOVES_REQUEST); }
+    if TypeId::of::<M>() == TypeId::of::<v1::TopRequest>() { return Some(&TOP_REQUEST); }
+    if TypeId::of::<M>() == TypeId::of::<v1::ListQuotasRequest>() { return Some(&LIST_QUOTAS_REQUEST); }
+    if TypeId::of::<M>() == TypeId::of::<v1::SetQuotaRequest>() { return Some(&SET_QUOTA_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ListUsersRequest>() { return Some(&LIST_USERS_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::AddUserRequest>() { return Some(&ADD_USER_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::SetRulesRequest>() { return Some(&SET_RULES_REQUEST); }

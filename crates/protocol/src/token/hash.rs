@@ -42,6 +42,11 @@ impl TokenHash {
         &self.0
     }
 
+    /// Returns the first bytes of the hash. They don't reveal the rest, so comparing them need not take constant time.
+    pub fn start(&self) -> u64 {
+        u64::from_be_bytes(std::array::from_fn(|at| self.0[at]))
+    }
+
     /// Returns the first digits of the hash. They identify a token in lists and commands, and don't help to guess it.
     pub fn id(&self) -> String {
         encode("", &self.0)[..8].to_string()

@@ -9,7 +9,9 @@ use super::{Condition, Op, Txn};
 use crate::Keys;
 use crate::error::{Error, Result};
 use crate::keys::quoted;
-use crate::limits::{MESSAGE_BYTES_MAX, TXN_READ_BYTES_MAX, TXN_READS_MAX, check_size};
+use crate::limits::{
+    MESSAGE_BYTES_MAX, QUOTA_PREFIX_BYTES_MAX, TXN_READ_BYTES_MAX, TXN_READS_MAX, check_size,
+};
 use crate::proto::v1;
 use crate::proto::v1::txn_result::Result as Response;
 use crate::write::effect::{Effect, Moment, Record};
@@ -22,6 +24,10 @@ pub type Visitor<'a> = &'a mut dyn FnMut(Bytes, Record) -> Result<bool>;
 
 /// The new stored record of each key that a transaction changes.
 pub type Changed = BTreeMap<Bytes, Option<Record>>;
+
+/// By how many bytes a transaction changes the size of each record. The keys are cut off after the longest prefix that a quota
+/// can have.
+pub type Growth = Vec<(Bytes, i32)>;
 
 /// Stored records, including those that have expired.
 pub trait Records {
@@ -37,10 +43,13 @@ impl Txn {
         &self,
         records: &mut dyn Records,
         at: Moment,
-        accept: impl FnOnce(&v1::TxnResponse) -> Result<()>,
+        accept: impl FnOnce(&v1::TxnResponse, &Growth) -> Result<()>,
     ) -> Result<(v1::TxnResponse, Changed)> {
         let mut evaluation = Evaluation::new(records, at);
-        match evaluation.run(self).and_then(|response| accept(&response).map(|()| response)) {
+        match evaluation
+            .run(self)
+            .and_then(|response| accept(&response, &evaluation.growth()).map(|()| response))
+        {
             Ok(response) => Ok((response, evaluation.after)),
             Err(error) => {
                 evaluation.undo();
@@ -88,6 +97,7 @@ pub struct Branches {
 pub struct Branch {
     pub results: Vec<v1::TxnResult>,
     pub changed: Changed,
+    pub growth: Growth,
     /// This includes the conditions.
     pub usage: Usage,
 }
@@ -162,9 +172,20 @@ impl<'a> Evaluation<'a> {
     fn try_out(&mut self, ops: &[Op], used_before: Usage) -> Result<Branch> {
         self.used = used_before;
         let results = self.execute_all(ops);
+        let growth = self.growth();
         self.undo();
         let changed = std::mem::take(&mut self.after);
-        Ok(Branch { results: results?, changed, usage: self.used })
+        Ok(Branch { results: results?, changed, growth, usage: self.used })
+    }
+
+    fn growth(&self) -> Growth {
+        // Both maps have the same keys, and no record comes close to 2 GiB.
+        let changes = self.before.iter().zip(self.after.values()).map(|((key, old), new)| {
+            let bytes =
+                |record: &Option<Record>| record.as_ref().map_or(0, |record| size(key, Some(record)) as i32);
+            (key.slice(..key.len().min(QUOTA_PREFIX_BYTES_MAX)), bytes(new) - bytes(old))
+        });
+        changes.filter(|(_, bytes)| *bytes != 0).collect()
     }
 
     fn undo(&mut self) {

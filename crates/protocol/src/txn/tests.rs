@@ -24,7 +24,7 @@ impl Store {
         assert_eq!(Txn::from_wire(txn.to_wire(None)), Ok((txn.clone(), None)));
         self.index += 1;
         let at = Moment { revision: BASE + self.index, now: self.now, etag_seed: 0 };
-        Ok(txn.outcome(txn.evaluate(&mut self.records, at, |_| Ok(()))?.0).unwrap())
+        Ok(txn.outcome(txn.evaluate(&mut self.records, at, |_, _| Ok(()))?.0).unwrap())
     }
 
     fn write(&mut self, write: Write) -> u64 {

@@ -15,6 +15,7 @@ use openraft::{Raft, ServerState};
 use parking_lot::Mutex;
 use rushkv_base::runtime;
 use rushkv_base::types::ReplicaId;
+use rushkv_base::waits::{Wait, Waiting, Waits};
 use tokio::sync::{RwLock, SetOnce, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -43,6 +44,8 @@ pub(super) struct Proposal {
     pub demand: Demand,
     pub caller: Caller,
     pub deadline: Instant,
+    /// Set from one check of the gate to the next, while that makes the proposal wait.
+    pub lock_wait: Option<Waiting<Arc<Waits>>>,
 }
 
 /// The result of a leadership confirmation.
@@ -201,6 +204,7 @@ impl Proposer {
 
     /// Leaves the proposals that may enter the log in `batch`, and returns those that have to wait for a lock.
     fn pass_gate(&self, batch: &mut Vec<Proposal>) -> Vec<Proposal> {
+        batch.iter_mut().for_each(|one| one.lock_wait = None);
         let needs_gate = |one: &Proposal| matches!(one.demand.needs, Needs::Lock(_) | Needs::Decide(_));
         let Some(gate) = self.gate.as_ref().filter(|gate| !gate.is_open() || batch.iter().any(needs_gate))
         else {
@@ -216,7 +220,11 @@ impl Proposer {
         for (proposal, admission) in std::mem::take(batch).into_iter().zip(admissions) {
             match admission {
                 Admission::Go => batch.push(proposal),
-                Admission::Wait => waiting.push(proposal),
+                Admission::Wait => {
+                    let lock_wait =
+                        proposal.demand.waits.clone().map(|waits| Waiting::new(waits, Wait::Lock));
+                    waiting.push(Proposal { lock_wait, ..proposal });
+                }
                 Admission::Refuse(error) => drop(proposal.caller.answer.send(Err(error))),
             }
         }

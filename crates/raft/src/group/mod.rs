@@ -14,6 +14,7 @@ pub(super) mod read_index;
 pub(super) mod startup;
 pub(super) mod status;
 pub(super) mod suspect;
+mod views;
 
 use std::fmt;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ use rushkv_base::fair_limit::FairLimit;
 use rushkv_base::limits::{GROUP_PENDING_BYTES_MAX, PROPOSAL_BYTES_MIN};
 use rushkv_base::runtime;
 use rushkv_base::types::{GroupId, LogId, LogKey, NodeId, ReplicaId};
-use rushkv_storage::{self as storage, wal};
+use rushkv_storage::wal;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -39,7 +40,7 @@ use super::doubt::survey::Surveyor;
 use super::network::snapshot_receive;
 use super::requests::{Caller, Recalled, Request, Requests};
 use super::types::{TypeConfig, log_id};
-use super::{Demand, KeyspaceView, Metrics, Procedure};
+use super::{Demand, Metrics, Procedure};
 use crate::log::retention::{Follower, PurgeInput, Retention};
 use crate::log::storage::LogStore;
 use crate::network::carrier::Carrier;
@@ -398,7 +399,7 @@ impl Group {
         let reservation = self.proposal_bytes.reserve(demand.user, bytes).ok_or(ProposeError::Overloaded)?;
         let (answer, answered) = oneshot::channel();
         let caller = Caller { answer, _reservation: reservation };
-        let proposal = Proposal { command, procedure, request, demand, caller, deadline };
+        let proposal = Proposal { command, procedure, request, demand, caller, deadline, lock_wait: None };
         // This only fails if the group has stopped.
         self.proposals.try_send(proposal).map_err(|_| ProposeError::NotLeader { leader: None })?;
         match timeout_at(deadline, answered).await {
@@ -469,22 +470,6 @@ impl Group {
     pub fn leading_term(&self) -> Option<u64> {
         Claim::of(&self.raft.metrics().borrow_watched(), &self.log_store)
             .map(|claim| claim.vote.leader_id.term)
-    }
-
-    /// Opens a view between two applies, and returns the index of the last entry in it. Returns `None` if the replica has
-    /// stopped, or is busy until the deadline.
-    pub async fn view(&self, deadline: Instant) -> Option<storage::Result<(KeyspaceView, u64)>> {
-        // `with_state_machine` would log an error whenever the caller has stopped waiting.
-        let (sender, view) = oneshot::channel();
-        let request = self.raft.external_state_machine_request(move |machine| {
-            drop(sender.send(machine.view()));
-            Box::pin(std::future::ready(()))
-        });
-        let opened = async {
-            request.await.ok()?;
-            view.await.ok()
-        };
-        timeout_at(deadline, opened).await.ok()?
     }
 
     /// Returns this replica's records without contacting other replicas. The records may be stale.

@@ -152,6 +152,9 @@ pub const METHODS: &[Method] = {
         row("/rushkv.v1.Peer/Hello",                   Nodes,       Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Peer/Prepare",                 Nodes,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Transport/Exchange",           Nodes,       Write, Small, Transport, Duplex),
+        row("/rushkv.v1.Usage/ListQuotas",             Monitor,     Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Usage/SetQuota",               ChangeUsers, Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Usage/Top",                    Monitor,     Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Users/AddToken",               ChangeUsers, Write, Small, Calls,     Unary),
         row("/rushkv.v1.Users/AddUser",                ChangeUsers, Write, Small, Calls,     Unary),
         row("/rushkv.v1.Users/ApplyUsers",             ChangeUsers, Write, Small, Calls,     Unary),
@@ -191,7 +194,8 @@ mod tests {
             assert_eq!(*right == Right::Anyone, *pool == Pool::Probes, "{path}");
             let is_internal = is_in("/rushkv.v1.Peer/") || is_in("/rushkv.v1.Transport/");
             assert_eq!(*right == Right::Nodes, is_internal, "{path}");
-            let changes_users = is_in("/rushkv.v1.Users/") && *effect == Effect::Write;
+            let changes_users =
+                (is_in("/rushkv.v1.Users/") || is_in("/rushkv.v1.Usage/")) && *effect == Effect::Write;
             let restores =
                 ["Restore", "/ClearPartition", "/ImportRecords"].iter().any(|end| path.ends_with(end));
             assert_eq!(*right == Right::ChangeUsers, changes_users || restores, "{path}");

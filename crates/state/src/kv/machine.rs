@@ -228,6 +228,7 @@ impl Machine {
         if self.assignments.assign(index, assignment) {
             batch.put(batch.key([ASSIGNMENTS]), self.assignments.encode());
             self.reassigned = true;
+            self.totals.usage.forget();
             if assignment.child.is_some() {
                 // The same batch may remove moved records, which no reader must find missing.
                 self.publish_assignment();
@@ -287,6 +288,7 @@ impl Machine {
     ) {
         let replaced = old.as_ref().map(|old| (old, self.summary.subtract(&key, old) as u64));
         self.feed.record(&key, replaced, new.as_ref(), self.assignments.revision(index), at);
+        self.totals.usage.replace(&key, old.as_ref(), new.as_ref());
         if old.is_some() || new.is_some() {
             self.last_change = self.last_change.max(index);
         }
@@ -458,6 +460,7 @@ impl rushkv_raft::Machine for Machine {
         (self.summary, self.replay_until) = (Summary::default(), 0);
         self.tombstones.clear();
         self.feed.pause();
+        self.totals.usage.forget();
         (self.changed, self.written) = (false, false);
         self.assignments = decode_value(keyspace.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
         // Stale reads need it even if the rest is corrupted.

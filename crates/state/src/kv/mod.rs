@@ -13,6 +13,7 @@ pub mod fuzzing;
 mod import;
 mod machine;
 mod published;
+mod quota;
 mod read;
 mod removal_schedule;
 pub mod salvage;
@@ -35,6 +36,7 @@ pub use expiry::{Expired, expire};
 pub use import::{Import, Imported};
 pub use machine::{Machine, OUTVOTED};
 pub use published::Totals;
+pub use quota::{Count, FullQuotas, PrefixUsage};
 #[cfg(test)]
 pub use read::{assignment, get};
 pub use read::{

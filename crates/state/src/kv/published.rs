@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::RwLock;
 use rushkv_raft::Clock;
 
-use super::Assignment;
 use super::txn::Pending;
+use super::{Assignment, PrefixUsage};
 
 /// What a state machine publishes for other tasks: its statistics, its range, its status and its transactions.
 #[derive(Debug, Default)]
@@ -25,6 +25,7 @@ pub struct Totals {
     pub(super) clock: Arc<Clock>,
     /// The transactions across partitions that are in progress.
     pub pending: Arc<Pending>,
+    pub usage: PrefixUsage,
 }
 
 impl Totals {

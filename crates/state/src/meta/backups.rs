@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use borsh::{BorshDeserialize, BorshSerialize};
 use rushkv_base::limits::ANCESTORS_MAX;
 
-use super::{Settings, State, User};
+use super::{QuotaLimits, Revocations, Settings, State, User};
 
 /// How long a lease lasts. It only saves work: two runners never write the same file.
 const LEASE_MS: u64 = 30_000;
@@ -92,6 +92,8 @@ pub enum BackupCommand {
         id: u64,
         ancestors: Vec<String>,
         users: Vec<User>,
+        revocations: Revocations,
+        quotas: QuotaLimits,
         settings: Settings,
     },
 }
@@ -215,8 +217,10 @@ impl State {
             }
             BackupCommand::AbortRestore(id) if running == Some(id) => self.set_restore(None),
             BackupCommand::AbortRestore(_) => {}
-            BackupCommand::FinishRestore { id, ancestors, users, settings } if running == Some(id) => {
-                self.users.add_missing(users)?;
+            BackupCommand::FinishRestore { id, ancestors, users, revocations, quotas, settings }
+                if running == Some(id) =>
+            {
+                self.users.restore(users, revocations, quotas)?;
                 ancestors.into_iter().for_each(|id| backups.add_ancestor(id));
                 backups.restored = Some(id);
                 self.settings.extend(settings);

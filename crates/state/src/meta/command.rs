@@ -25,7 +25,7 @@ use super::recovery::Recovery;
 use super::settings::Setting;
 use super::splits::SplitCommand;
 use super::state::{JoinTarget, Member, MemberState, RemovedMember, State};
-use super::users::{UserChange, UserUpdate};
+use super::users::{QuotaUpdate, UserChange, UserUpdate};
 use crate::placement::{Placement, RoutingTable, partitions_needed, place, place_around};
 
 /// Parameters of a new cluster.
@@ -176,6 +176,7 @@ pub enum Command {
     UpdateUsers {
         revision: u64,
         updates: Vec<UserUpdate>,
+        quotas: Vec<QuotaUpdate>,
     },
 }
 
@@ -254,8 +255,8 @@ impl State {
             Command::ChangeUser { name, change } => {
                 return self.users.apply(name, change).map(Response::Users);
             }
-            Command::UpdateUsers { revision, updates } => {
-                return self.users.update(revision, updates).map(Response::Users);
+            Command::UpdateUsers { revision, updates, quotas } => {
+                return self.users.update(revision, updates, quotas).map(Response::Users);
             }
             Command::SetPresence { number, from, to } => self.set_presence(number, from, to)?,
             Command::MoveReplica { partition, from, to } => self.start_move(partition, Move { from, to })?,
@@ -294,8 +295,9 @@ impl State {
                 };
                 // One entry would be too short for the changes to many users.
                 let actions = match &*command {
-                    Command::UpdateUsers { updates, .. } => {
-                        updates.iter().map(|it| it.action.clone()).collect()
+                    Command::UpdateUsers { updates, quotas, .. } => {
+                        let of_users = updates.iter().map(|update| update.action.clone());
+                        of_users.chain(quotas.iter().map(QuotaUpdate::describe)).collect()
                     }
                     _ => vec![entry.action.clone()],
                 };

@@ -174,7 +174,12 @@ pub fn history_seeds() -> Vec<Vec<u8>> {
 
 fn user_commands() -> Vec<Command> {
     let rules = Rules(vec![Rule::parse(b"read,write app/*").expect("the rule is valid")]);
-    let token = |id| Token { hash: TokenHash::from_bytes([id; 32]), created_at: 1, expires_at: Some(9) };
+    let token = |id| Token {
+        hash: TokenHash::from_bytes([id; 32]),
+        created_at: 1,
+        expires_at: Some(9),
+        is_declared: false,
+    };
     let changes = [
         UserChange::Add { rules: rules.clone(), token: Some(token(1)) },
         UserChange::SetRules(rules),

@@ -8,7 +8,7 @@
 use rushkv_base::limits::BACKUP_TEXT_BYTES_MAX;
 use rushkv_base::limits::{
     ADDRESS_BYTES_MAX, AUDIT_ACTION_BYTES_MAX, ID_BYTES_MAX, MEMBERS_MAX, NAME_BYTES_MAX, PARTITIONS_MAX,
-    RULES_BYTES_MAX, RULES_PER_USER_MAX, TOKENS_PER_USER_MAX,
+    QUOTA_PREFIX_BYTES_MAX, RULES_BYTES_MAX, RULES_PER_USER_MAX, TOKENS_PER_USER_MAX,
 };
 
 use super::audit::{self, Actor, AuditEntry};
@@ -45,12 +45,17 @@ pub fn check_bounds(command: &Command) -> Result<(), String> {
         Command::Recover(_) => Err("a recovery cannot be proposed".into()),
         Command::ChangeUser { name, change } => check_user_change(name, change),
         // Each update is an entry of the audit log. Beyond its size, the first ones would be gone before a node has logged them.
-        Command::UpdateUsers { updates, .. } if updates.len() > audit::ENTRIES_MAX => Err(format!(
-            "the command changes {} users; the limit is {}; change them in several steps",
-            updates.len(),
-            audit::ENTRIES_MAX
-        )),
-        Command::UpdateUsers { updates, .. } => updates.iter().try_for_each(check_user_update),
+        Command::UpdateUsers { updates, quotas, .. } if updates.len() + quotas.len() > audit::ENTRIES_MAX => {
+            Err(format!(
+                "the command changes {} users and quotas; the limit is {}; change them in several steps",
+                updates.len() + quotas.len(),
+                audit::ENTRIES_MAX
+            ))
+        }
+        Command::UpdateUsers { updates, quotas, .. } => {
+            updates.iter().try_for_each(check_user_update)?;
+            quotas.iter().try_for_each(|quota| check_quota_prefix(&quota.prefix))
+        }
         Command::ChangeSetting { setting, to, .. } => match setting.check(*to) {
             Ok(_) => Ok(()),
             Err(hint) => Err(format!("{to} is not a valid value of {}; {hint}", setting.name())),
@@ -116,7 +121,8 @@ fn check_backup(command: &BackupCommand) -> Result<(), String> {
             Err(format!("revisions would start at {revision_base}, which is too high; is the clock right?"))
         }
         BackupCommand::BeginRestore { restore, .. } => check_point(&restore.point),
-        BackupCommand::FinishRestore { ancestors, users, settings, .. } => {
+        BackupCommand::FinishRestore { ancestors, users, quotas, settings, .. } => {
+            quotas.keys().try_for_each(|prefix| check_quota_prefix(prefix))?;
             users.iter().try_for_each(check_user)?;
             settings.iter().try_for_each(|(setting, value)| setting.check(*value).map(drop))?;
             ancestors.iter().try_for_each(|id| check_id("the cluster id", id))
@@ -130,6 +136,22 @@ fn check_backup(command: &BackupCommand) -> Result<(), String> {
             check_length("the problem", problem, BACKUP_TEXT_BYTES_MAX)
         }
         BackupCommand::AbortRestore(_) => Ok(()),
+    }
+}
+
+/// The prefix appears in logs, in metrics and on terminals. It may be empty.
+fn check_quota_prefix(prefix: &str) -> Result<(), String> {
+    if prefix.len() > QUOTA_PREFIX_BYTES_MAX {
+        return Err(format!(
+            "the prefix of the quota is {} bytes; the limit is {QUOTA_PREFIX_BYTES_MAX}",
+            prefix.len()
+        ));
+    }
+    match prefix.contains(|letter: char| letter.is_control() || letter == '*') {
+        true => Err(format!(
+            "the prefix {prefix:?} contains '*' or a control character; use the start of keys, such as app/"
+        )),
+        false => Ok(()),
     }
 }
 
@@ -253,10 +275,14 @@ mod tests {
         let update =
             |number| UserUpdate { name: format!("user{number}"), user: None, action: "remove".into() };
         let check = |count| {
-            check_bounds(&Command::UpdateUsers { revision: 0, updates: (0..count).map(update).collect() })
+            check_bounds(&Command::UpdateUsers {
+                revision: 0,
+                updates: (0..count).map(update).collect(),
+                quotas: Vec::new(),
+            })
         };
         assert_eq!(check(1000), Ok(()));
-        assert!(check(1001).unwrap_err().contains("changes 1001 users; the limit is 1000"));
+        assert!(check(1001).unwrap_err().contains("changes 1001 users and quotas; the limit is 1000"));
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod partition;
 mod presence;
 mod recovery;
 mod replacement;
+mod revocations;
 mod settings;
 mod splits;
 mod state;
@@ -37,6 +38,7 @@ pub use moves::MoveControl;
 pub use partition::{CreationState, Desired, Holders, Partition};
 pub use presence::{Move, Presence};
 pub use recovery::Recovery;
+pub use revocations::Revocations;
 pub use rushkv_base::version::{FIRST_VERSION, supported_version};
 pub use settings::{Setting, Settings};
 pub use splits::{CHILD_GENERATION, Split, SplitCommand, SplitPhase};
@@ -44,5 +46,5 @@ pub use state::{
     Generations, JoinTarget, Member, MemberState, RemovedMember, State, group0_replica, number_members,
 };
 pub use token_index::{Login, TokenError, TokenIndex};
-pub use users::{ANONYMOUS, Token, User, UserChange, UserUpdate, Users};
+pub use users::{ANONYMOUS, QuotaLimits, QuotaUpdate, Token, User, UserChange, UserUpdate, Users};
 pub use voters::group0_voters;

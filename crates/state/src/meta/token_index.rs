@@ -43,17 +43,12 @@ pub enum TokenError {
     Expired,
 }
 
-fn start_of(hash: &TokenHash) -> u64 {
-    let (start, _) = hash.as_bytes().split_first_chunk().expect("a hash has 32 bytes");
-    u64::from_be_bytes(*start)
-}
-
 impl TokenIndex {
     pub fn new(users: Users) -> TokenIndex {
         let tokens =
             users.by_name.values().flat_map(|user| user.tokens.iter().map(move |token| (user, token)));
         let mut entries: Vec<Entry> = tokens
-            .map(|(user, token)| Entry { start: start_of(&token.hash), token: *token, user: user.clone() })
+            .map(|(user, token)| Entry { start: token.hash.start(), token: *token, user: user.clone() })
             .collect();
         entries.sort_unstable_by_key(|entry| entry.start);
         TokenIndex { users, entries, outdated: None }
@@ -68,7 +63,7 @@ impl TokenIndex {
     /// # Errors
     /// Returns the reason why the token is not accepted.
     pub fn find(&self, hash: &TokenHash, now: u64) -> Result<Login, TokenError> {
-        let start = start_of(hash);
+        let start = hash.start();
         let first = self.entries.partition_point(|entry| entry.start < start);
         let mut candidates = self.entries[first..].iter().take_while(|entry| entry.start == start);
         let Some(entry) = candidates.find(|entry| entry.token.hash == *hash) else {
@@ -111,6 +106,7 @@ mod tests {
             hash: *hash,
             created_at: 1,
             expires_at: *expires_at,
+            is_declared: false,
         };
         let tokens = tokens.iter().map(token).collect();
         (name.into(), Arc::new(User { name: name.into(), rules: Rules::default(), tokens }))
@@ -124,7 +120,7 @@ mod tests {
             user("b", &[(hash(7, 2), None), (hash(255, 255), None)]),
             user("c", &[]),
         ];
-        let index = TokenIndex::new(Users { revision: 3, by_name: users.clone().into() });
+        let index = TokenIndex::new(Users { revision: 3, by_name: users.clone().into(), ..Users::default() });
         for (name, user) in &users {
             for token in &user.tokens {
                 let found = index.find(&token.hash, 9).unwrap();
@@ -140,7 +136,7 @@ mod tests {
     #[test]
     fn tokens_are_accepted_until_they_expire() {
         let users = [user("a", &[(hash(1, 1), Some(100))])];
-        let index = TokenIndex::new(Users { revision: 1, by_name: users.into() });
+        let index = TokenIndex::new(Users { revision: 1, by_name: users.into(), ..Users::default() });
         assert_eq!(index.find(&hash(1, 1), 99).unwrap().expires_at, Some(100));
         assert_eq!(index.find(&hash(1, 1), 100), Err(TokenError::Expired));
     }

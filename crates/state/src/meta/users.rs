@@ -1,16 +1,21 @@
-//! The users in the metadata group's state, with their rules and the hashes of their tokens.
+//! The users in the metadata group's state, with their rules and the hashes of their tokens. The quotas are
+//! here, too, because one declaration changes both in one step.
 //!
 //! The limits on users, on tokens and (when rules are added) on rules per user are enforced when a change is applied.
 //! All nodes must apply a change in the same way, so changing a limit requires a new cluster version.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use rushkv_base::limits::{AUDIT_ACTION_BYTES_MAX, NAME_BYTES_MAX, TOKENS_PER_USER_MAX, USERS_MAX};
+use rushkv_base::limits::{
+    AUDIT_ACTION_BYTES_MAX, NAME_BYTES_MAX, QUOTAS_MAX, TOKENS_PER_USER_MAX, USERS_MAX,
+};
 use rushkv_protocol::token::TokenHash;
+use rushkv_protocol::units::show_size;
 
 use super::limits::check_rules;
+use super::revocations::Revocations;
 use crate::access::Rules;
 
 /// The user that stands for clients without a token. It has no tokens, and can't be an administrator.
@@ -27,10 +32,12 @@ pub struct Token {
     pub created_at: u64,
     /// `None` if the token does not expire.
     pub expires_at: Option<u64>,
+    /// Whether a declaration has named the token.
+    pub is_declared: bool,
 }
 
 impl Token {
-    pub(super) fn is_expired(&self, now: u64) -> bool {
+    pub fn is_expired(&self, now: u64) -> bool {
         self.expires_at.is_some_and(|at| at <= now)
     }
 }
@@ -56,6 +63,30 @@ pub struct Users {
     pub revision: u64,
     /// Each user is in an `Arc`, because the whole state is cloned after each change.
     pub by_name: BTreeMap<String, Arc<User>>,
+    /// The tokens that no user has any more.
+    pub revocations: Arc<Revocations>,
+    pub quotas: Arc<QuotaLimits>,
+}
+
+/// The limit in bytes for each prefix that has a quota.
+pub type QuotaLimits = BTreeMap<String, u64>;
+
+/// The new limit of one prefix.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct QuotaUpdate {
+    pub prefix: String,
+    /// `None` removes the quota.
+    pub limit: Option<u64>,
+}
+
+impl QuotaUpdate {
+    /// Describes the change for the audit log.
+    pub fn describe(&self) -> String {
+        match self.limit {
+            Some(limit) => format!("quota set {}* {}", self.prefix, show_size(limit)),
+            None => format!("quota remove {}*", self.prefix),
+        }
+    }
 }
 
 /// A change to a user.
@@ -131,6 +162,7 @@ impl Users {
     /// # Errors
     /// Returns the reason if the change is rejected. In that case, nothing changes.
     pub(super) fn apply(&mut self, name: String, change: UserChange) -> Result<u64, String> {
+        let before = self.by_name.get(&name).cloned();
         let has_changed = match change {
             UserChange::Add { rules, token } => self.add(name, rules, token)?,
             UserChange::SetRules(rules) => self.set_rules(&name, rules)?,
@@ -141,6 +173,7 @@ impl Users {
             }
             UserChange::RevokeToken(hash) => self.revoke_token(&name, &hash),
         };
+        self.remember_revoked(before.as_slice());
         self.revision += u64::from(has_changed);
         Ok(self.revision)
     }
@@ -149,35 +182,108 @@ impl Users {
     ///
     /// # Errors
     /// Returns the reason if the users have changed in another way since then, or if the result would be invalid.
-    pub fn update(&mut self, revision: u64, updates: Vec<UserUpdate>) -> Result<u64, String> {
+    pub fn update(
+        &mut self,
+        revision: u64,
+        updates: Vec<UserUpdate>,
+        quotas: Vec<QuotaUpdate>,
+    ) -> Result<u64, String> {
         let is_made = |it: &UserUpdate| self.by_name.get(&it.name).map(|user| &**user) == it.user.as_ref();
-        if updates.iter().all(is_made) {
+        let is_set = |quota: &QuotaUpdate| self.quotas.get(&quota.prefix) == quota.limit.as_ref();
+        if updates.iter().all(is_made) && quotas.iter().all(is_set) {
             return Ok(self.revision);
         }
         if revision != self.revision {
             return Err("the users were changed at the same time; try again".into());
         }
+        let mut next = Users { revision: revision + 1, ..self.clone() };
         // Remove the users first, so that a token can move from one to another.
-        let mut rest = self.clone();
-        for update in &updates {
-            rest.by_name.remove(&update.name);
-        }
-        rest.add_missing(updates.into_iter().filter_map(|update| update.user).collect())?;
-        *self = rest;
+        let before: Vec<Arc<User>> =
+            updates.iter().filter_map(|update| next.by_name.remove(&update.name)).collect();
+        updates.into_iter().filter_map(|update| update.user).try_for_each(|user| next.insert(user))?;
+        next.remember_revoked(&before);
+        next.set_quotas(quotas)?;
+        *self = next;
         Ok(self.revision)
     }
 
-    /// Adds the users whose names are not taken, or none of them.
-    pub(super) fn add_missing(&mut self, users: Vec<User>) -> Result<(), String> {
-        let mut all = self.clone();
-        for User { name, rules, tokens } in
-            users.into_iter().filter(|it| !self.by_name.contains_key(&it.name))
-        {
-            tokens.iter().try_for_each(|token| all.check_unused(&token.hash))?;
-            all.add(name.clone(), rules, None)?;
-            Arc::make_mut(all.existing(&name)?).tokens = tokens;
+    /// Adds the users and the quotas of a backup whose names are not taken, or nothing. A token stays revoked, and keeps its
+    /// expiry, whichever side knows of that: automation may have declared it in this cluster before the restore.
+    /// For the same reason, a user with a token that the backup knows is the same user, and gets its other tokens back.
+    pub(super) fn restore(
+        &mut self,
+        users: Vec<User>,
+        revocations: Revocations,
+        quotas: QuotaLimits,
+    ) -> Result<(), String> {
+        let mut next = Users { revision: self.revision + 1, ..self.clone() };
+        for saved in &users {
+            let is_known = |token: &Token| saved.has(&token.hash) || revocations.contains(&token.hash);
+            if let Some(user) =
+                next.by_name.get_mut(&saved.name).filter(|user| user.tokens.iter().any(is_known))
+            {
+                let tokens = &mut Arc::make_mut(user).tokens;
+                let room = TOKENS_PER_USER_MAX.saturating_sub(tokens.len());
+                let missing = saved.tokens.iter().filter(|token| self.check_unused(&token.hash).is_ok());
+                tokens.extend(missing.rev().take(room));
+                tokens.sort_by_key(|token| token.created_at);
+            }
         }
-        *self = Users { revision: self.revision + 1, ..all };
+        Arc::make_mut(&mut next.revocations).add_older(revocations);
+        let saved = users.iter().flat_map(|user| &user.tokens);
+        let expiries: BTreeMap<u64, u64> =
+            saved.filter_map(|token| Some((token.hash.start(), token.expires_at?))).collect();
+        let revocations = next.revocations.clone();
+        let restrict = |user: &mut User| {
+            user.tokens.retain(|token| !revocations.contains(&token.hash));
+            for token in &mut user.tokens {
+                token.expires_at =
+                    token.expires_at.into_iter().chain(expiries.get(&token.hash.start()).copied()).min();
+            }
+        };
+        next.by_name.values_mut().for_each(|user| restrict(Arc::make_mut(user)));
+        for mut user in users.into_iter().filter(|user| !self.by_name.contains_key(&user.name)) {
+            restrict(&mut user);
+            next.insert(user)?;
+        }
+        let missing = quotas.into_iter().filter(|(prefix, _)| !self.quotas.contains_key(prefix));
+        next.set_quotas(missing.map(|(prefix, limit)| QuotaUpdate { prefix, limit: Some(limit) }).collect())?;
+        *self = next;
+        Ok(())
+    }
+
+    /// Returns the tokens of all users, including expired ones that no change has removed yet.
+    pub fn tokens(&self) -> impl Iterator<Item = &Token> {
+        self.by_name.values().flat_map(|user| &user.tokens)
+    }
+
+    /// Remembers the tokens that these users had before a change, unless a user still has them.
+    fn remember_revoked(&mut self, before: &[Arc<User>]) {
+        let present: BTreeSet<&[u8; 32]> = self.tokens().map(|token| token.hash.as_bytes()).collect();
+        let earlier = before.iter().flat_map(|user| &user.tokens);
+        let revoked: Vec<&Token> = earlier.filter(|token| !present.contains(token.hash.as_bytes())).collect();
+        revoked.into_iter().for_each(|token| Arc::make_mut(&mut self.revocations).add(token));
+    }
+
+    /// After an error, the caller has to discard `self`.
+    fn set_quotas(&mut self, updates: Vec<QuotaUpdate>) -> Result<(), String> {
+        let quotas = Arc::make_mut(&mut self.quotas);
+        for QuotaUpdate { prefix, limit } in updates {
+            quotas.remove(&prefix);
+            quotas.extend(limit.map(|limit| (prefix, limit)));
+        }
+        match quotas.len() {
+            count if count > QUOTAS_MAX => {
+                Err(format!("the cluster would have {count} quotas; the limit is {QUOTAS_MAX}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn insert(&mut self, User { name, rules, tokens }: User) -> Result<(), String> {
+        tokens.iter().try_for_each(|token| self.check_unused(&token.hash))?;
+        self.add(name.clone(), rules, None)?;
+        Arc::make_mut(self.existing(&name)?).tokens = tokens;
         Ok(())
     }
 
@@ -260,8 +366,11 @@ impl Users {
         self.by_name.get_mut(name).ok_or_else(|| format!("the cluster has no user \"{name}\""))
     }
 
-    /// Checks that no user has this token. Otherwise, it would not identify a single user.
+    /// Checks that no user has or had this token. Otherwise, it would not identify a single user.
     fn check_unused(&self, hash: &TokenHash) -> Result<(), String> {
+        if self.revocations.contains(hash) {
+            return Err(format!("the token {} was revoked or has expired; generate a new one", hash.id()));
+        }
         match self.by_name.values().find(|user| user.has(hash)) {
             Some(user) => Err(format!("the token {} belongs to the user {}", hash.id(), user.name)),
             None => Ok(()),

@@ -252,6 +252,11 @@ impl Wal {
         self.shared().progress().blocked_for()
     }
 
+    /// Returns about how many milliseconds the writer has spent in slow disk calls so far, including the current one.
+    pub fn slow_disk_ms(&self) -> u64 {
+        self.shared().progress().slow_ms()
+    }
+
     /// Returns a counter of the writer's loop iterations and disk calls. The counter does not change while there is
     /// nothing to write.
     pub fn heartbeat(&self) -> u64 {

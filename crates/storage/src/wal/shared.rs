@@ -53,14 +53,20 @@ pub(super) struct WriterProgress {
     /// When the writer's current disk call started, in milliseconds since `created`. The value is offset by one, so
     /// that 0 can mean that no call is in progress.
     call_started: AtomicU64,
+    /// The total time of the finished calls that took at least [`SLOW_CALL_MS`].
+    slow_ms: AtomicU64,
     created: Instant,
 }
+
+/// A busy log is always in some disk call, so only those that take this long can explain a slow write.
+const SLOW_CALL_MS: u64 = 10;
 
 impl WriterProgress {
     pub(super) fn new() -> WriterProgress {
         WriterProgress {
             counter: watch::Sender::new(0),
             call_started: AtomicU64::new(0),
+            slow_ms: AtomicU64::new(0),
             created: Instant::now(),
         }
     }
@@ -81,8 +87,17 @@ impl WriterProgress {
         self.call_started.store(call_started, Ordering::Relaxed);
         self.bump();
         let result = call();
+        self.slow_ms.fetch_add(self.current_slow_ms(), Ordering::Relaxed);
         self.call_started.store(0, Ordering::Relaxed);
         result
+    }
+
+    fn current_slow_ms(&self) -> u64 {
+        self.blocked_for().map(|time| time.as_millis() as u64).filter(|ms| *ms >= SLOW_CALL_MS).unwrap_or(0)
+    }
+
+    pub(super) fn slow_ms(&self) -> u64 {
+        self.current_slow_ms() + self.slow_ms.load(Ordering::Relaxed)
     }
 
     pub(super) fn blocked_for(&self) -> Option<Duration> {

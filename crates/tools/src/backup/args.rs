@@ -140,7 +140,7 @@ pub struct Restore {
     /// Give each key the time to live that it had in the backup, even if that has run out since
     #[arg(long)]
     pub keep_ttl: bool,
-    /// Continue if users of the backup exist already; their old tokens then stay invalid
+    /// Continue if users of the backup exist already with other tokens; their old tokens then stay invalid
     #[arg(long, conflicts_with = "prefix")]
     pub keep_users: bool,
     /// Leave out damaged files, say which keys may be missing or outdated, and exit with 9

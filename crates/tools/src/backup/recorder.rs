@@ -14,7 +14,7 @@ const HELD_BYTES_MAX: usize = 32 << 20;
 #[derive(Debug)]
 pub enum Output {
     Segment(Segment),
-    Point(Point),
+    Point(Box<Point>),
 }
 
 #[derive(Debug)]
@@ -112,7 +112,7 @@ impl Recorder {
         let mut outputs = self.segments();
         later.into_iter().for_each(|frame| self.push(frame));
         let copies = cut.partitions.iter().map(|state| self.readers[&state.partition].copy).collect();
-        outputs.push(Output::Point(Point { cut, copies }));
+        outputs.push(Output::Point(Box::new(Point { cut, copies })));
         self.is_cutting = false;
         outputs
     }

@@ -80,7 +80,7 @@ pub async fn run(args: Run, client: Client, printer: &mut Printer) -> Outcome {
     };
     let work = async {
         let mut jobs = Vec::new();
-        let result = until_signal(runner.run(&mut jobs)).await;
+        let result = until_signal(Box::pin(runner.run(&mut jobs))).await;
         // If this fails, the next runner waits until the lease has expired.
         let _ = runner
             .setup

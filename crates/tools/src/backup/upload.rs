@@ -23,7 +23,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 pub enum Upload {
     /// Encoded, because that takes less memory.
     Segment(Vec<u8>),
-    Point(Point),
+    Point(Box<Point>),
 }
 
 impl Upload {
@@ -39,7 +39,7 @@ impl Upload {
 enum Ready {
     /// What the target has for a segment, and the size of its file.
     Segment(Segment, u64),
-    Point(Point),
+    Point(Box<Point>),
 }
 
 pub async fn run(capture: &Capture, mut queue: mpsc::Receiver<Upload>) -> Result<()> {
@@ -82,7 +82,7 @@ pub async fn run(capture: &Capture, mut queue: mpsc::Receiver<Upload>) -> Result
                 // Cuts come from different nodes, and one may lag behind in group 0.
                 next.position = next.position.max(Position::of(&point.cut));
                 sums.check(&next, &point)?;
-                store_point(capture, &next, point).await?;
+                store_point(capture, &next, *point).await?;
                 next.number += 1;
             }
         }

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 
+use super::{quotas, top, users};
 use crate::terminal::{Common, text};
 use crate::{backup, terminal};
 
 const EXAMPLES: &str = "Examples:
   rushkvctl status
+  rushkvctl top
   rushkvctl cluster health && echo healthy
   rushkvctl cluster restart-check node2 && ssh node2 systemctl restart rushkv
   rushkvctl --server db1:8080,db2:8080 node list
@@ -65,6 +67,8 @@ pub const SYNONYMS: &terminal::Synonyms = &[
     ("node status", "rushkvctl status"),
     ("endpoint", "rushkvctl status"),
     ("drain", "rushkvctl node drain NODE"),
+    ("slowlog", "rushkvctl top"),
+    ("hotkeys", "rushkvctl top"),
     ("cordon", "rushkvctl node drain NODE"),
     ("uncordon", "rushkvctl node undrain NODE"),
     ("rebalance", "rushkvctl cluster rebalance"),
@@ -103,7 +107,10 @@ A cluster without a secret file does not check tokens: every client that can con
 const APPLY_EXAMPLE: &str = "Example of a file:
   [users.app]
   allow = [\"read,write app/*\"]
-  token_files = [\"/run/secrets/app.token\"]";
+  token_files = [\"/run/secrets/app.token\"]
+
+  [quotas]
+  \"app/*\" = \"10GiB\"";
 
 /// Inspect and administer a RushKV cluster.
 #[derive(Debug, Clone, Parser)]
@@ -126,6 +133,9 @@ pub struct Args {
 pub enum Command {
     /// Show health, nodes, moves and problems on one screen
     Status,
+    /// Show the busiest users, keys and partitions, and why calls were slow
+    #[command(after_long_help = top::HELP)]
+    Top(top::Args),
     /// Show the state of the cluster, and add or remove nodes
     #[command(subcommand)]
     Cluster(Cluster),
@@ -162,6 +172,9 @@ pub enum Command {
     /// Manage users, their rules and their tokens
     #[command(subcommand, after_help = USER_EXAMPLES)]
     User(User),
+    /// Limit the bytes below a prefix, and show their usage
+    #[command(subcommand, after_help = quotas::EXAMPLES)]
+    Quota(quotas::Command),
     /// Show the last 1,000 administrative changes, and who made them
     ///
     /// The log contains changes to users, nodes, settings and the secret, and compactions and recoveries. Each node also
@@ -438,10 +451,12 @@ pub enum User {
         #[arg(long, conflicts_with = "expires_in")]
         no_token: bool,
     },
-    /// Make users, rules and tokens match a file, and print what has changed
+    /// Make users, rules, tokens and quotas match a file, and print what has changed
     ///
     /// Each user in the file gets exactly its rules and its tokens. A token file contains "rushkv-token-" and 64 random
     /// hexadecimal digits. Relative paths start at the directory of the file.
+    ///
+    /// A token that was revoked, or has an expiry, stays so. The command then warns, and keeps the live tokens of that user.
     #[command(after_long_help = APPLY_EXAMPLE)]
     Apply {
         /// The TOML file with the users
@@ -449,7 +464,7 @@ pub enum User {
         /// Print what would change, and change nothing
         #[arg(long)]
         dry_run: bool,
-        /// Remove the users that are not in the file
+        /// Remove the users that are not in the file; if it has [quotas], also the other quotas
         #[arg(long)]
         prune: bool,
     },
@@ -476,9 +491,9 @@ pub enum User {
         /// Keep the other tokens, for example to give each application its own
         #[arg(long, conflicts_with = "grace")]
         keep: bool,
-        /// Lifetime of the new token: 12h, 90d [default: unlimited]
-        #[arg(long, value_name = "TIME", value_parser = text::duration)]
-        expires_in: Option<Duration>,
+        /// Lifetime of the new token: 12h, 90d, never [default: that of the user's newest token]
+        #[arg(long, value_name = "TIME")]
+        expires_in: Option<users::Lifetime>,
     },
     /// Revoke a token
     Revoke {

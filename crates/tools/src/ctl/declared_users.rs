@@ -8,7 +8,8 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::users::report;
+use super::quotas;
+use super::users::{report, warn};
 use crate::terminal::options::read_token;
 use crate::terminal::table::{self, Column, column};
 use crate::terminal::{Cell, Fault, Format, Outcome, Printer};
@@ -24,6 +25,8 @@ const COLUMNS: [Column; 3] =
 #[serde(deny_unknown_fields)]
 struct Declaration {
     users: BTreeMap<String, User>,
+    /// The limit of each prefix, such as "10GiB".
+    quotas: Option<BTreeMap<String, String>>,
 }
 
 /// Both lists are required, because a missing one would take away all rules or tokens.
@@ -41,21 +44,24 @@ pub(super) async fn apply(
     client: &Client,
     printer: &mut Printer,
 ) -> Outcome {
-    let request = v1::ApplyUsersRequest { users: read(file)?, prune, dry_run };
-    let v1::ApplyUsersResponse { differences, undeclared_users, outdated_nodes } =
+    let request = v1::ApplyUsersRequest { prune, dry_run, ..read(file)? };
+    let v1::ApplyUsersResponse { differences, undeclared_users, outdated_nodes, warnings } =
         client.apply_users(request).await?;
     report(&outdated_nodes, printer);
+    warn(&warnings, printer);
     let row =
         |it: &v1::UserDifference| vec![Cell::name(&it.user), Cell::name(&it.action), Cell::name(&it.subject)];
     let rows: Vec<Vec<Cell>> = differences.iter().map(row).collect();
     if printer.format() == Format::Json {
         printer.json(&json!({
             "changed": !rows.is_empty(), "applied": !dry_run, "differences": table::rows_json(&COLUMNS, &rows),
-            "undeclared_users": undeclared_users, "outdated_nodes": outdated_nodes,
+            "undeclared_users": undeclared_users, "outdated_nodes": outdated_nodes, "warnings": warnings,
         }))?;
         return Ok(0);
     }
-    if rows.is_empty() {
+    if rows.is_empty() && !warnings.is_empty() {
+        printer.message("nothing has changed");
+    } else if rows.is_empty() {
         printer.message("the users in the file are up to date; nothing has changed");
     } else {
         printer.rows(&COLUMNS, &rows)?;
@@ -72,10 +78,10 @@ pub(super) async fn apply(
 }
 
 /// Reads the file and all of its token files.
-fn read(file: &Path) -> Result<Vec<v1::DeclaredUser>, Fault> {
+fn read(file: &Path) -> Result<v1::ApplyUsersRequest, Fault> {
     let failed = |error| Fault::local(format!("reading {}", file.display()), error);
     let text = input::open(file).and_then(std::io::read_to_string).map_err(failed)?;
-    let Declaration { users } =
+    let Declaration { users, quotas } =
         parse(&text).map_err(|why| Fault::Usage(format!("{}: {why}", file.display())))?;
     let dir = file.parent().filter(|_| !input::is_stdin(file)).unwrap_or(Path::new(""));
     let hash = |path: &PathBuf| {
@@ -99,7 +105,20 @@ fn read(file: &Path) -> Result<Vec<v1::DeclaredUser>, Fault> {
         let token_hashes = token_files.iter().map(hash).collect::<Result<_, Fault>>()?;
         Ok(v1::DeclaredUser { name, rules: allow.into_iter().map(Bytes::from).collect(), token_hashes })
     };
-    users.into_iter().map(declare).collect()
+    let users = users.into_iter().map(declare).collect::<Result<_, Fault>>()?;
+    let quota = |(pattern, limit): (String, String)| {
+        let invalid = |why| Fault::Usage(format!("{}: quota {pattern:?} = {limit:?}: {why}", file.display()));
+        Ok(v1::Quota {
+            prefix: quotas::prefix(&pattern).map_err(invalid)?,
+            limit_bytes: quotas::limit(&limit).map_err(invalid)?,
+        })
+    };
+    let quotas = quotas.map(|all| all.into_iter().map(quota).collect::<Result<_, Fault>>()).transpose()?;
+    Ok(v1::ApplyUsersRequest {
+        users,
+        quotas: quotas.map(|quotas| v1::DeclaredQuotas { quotas }),
+        ..Default::default()
+    })
 }
 
 fn parse(text: &str) -> Result<Declaration, String> {

@@ -12,12 +12,14 @@ mod health;
 mod moves;
 mod node;
 mod partition;
+mod quotas;
 mod secret;
 mod security;
 mod settings;
 mod status;
 #[cfg(test)]
 mod tests;
+mod top;
 mod users;
 
 use std::ffi::OsString;
@@ -135,6 +137,8 @@ async fn run_command(command: Command, client: &Client, printer: &mut Printer) -
         }
         Command::Security(Security::Status) => security::status(client, printer).await,
         Command::User(command) => users::run(command, client, printer).await,
+        Command::Quota(command) => quotas::run(command, client, printer).await,
+        Command::Top(args) => top::run(args, client, printer).await,
         Command::Audit => users::audit(client, printer).await,
     }
 }

@@ -10,13 +10,26 @@ use serde_json::json;
 use super::args::User;
 use super::declared_users;
 use crate::terminal::table::column;
-use crate::terminal::text::milliseconds;
-use crate::terminal::text::time;
+use crate::terminal::text::{self, milliseconds, time};
 use crate::terminal::{Cell, Fault, Format, Outcome, Printer};
 use rushkv_client::Client;
+use rushkv_client::error::{Error, Reason};
 use rushkv_protocol::cluster_url::ClusterUrl;
+use rushkv_protocol::error::excerpt;
 use rushkv_protocol::proto::v1;
 use rushkv_protocol::token::Token;
+
+/// How long a new token is valid. `None` is for ever.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Lifetime(Option<Duration>);
+
+impl std::str::FromStr for Lifetime {
+    type Err = String;
+
+    fn from_str(word: &str) -> Result<Lifetime, String> {
+        (word != "never").then(|| text::duration(word)).transpose().map(Lifetime)
+    }
+}
 
 pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -> Outcome {
     match command {
@@ -37,10 +50,16 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
         }
         User::Allow { name, add, rules: texts } => {
             let request = v1::SetRulesRequest { user: name.clone(), rules: rules(texts), add };
-            report(&client.set_rules(request).await?.outdated_nodes, printer);
+            let changed = client.set_rules(request).await?;
+            report(&changed.outdated_nodes, printer);
+            warn(&changed.warnings, printer);
             print(printer, &format!("the rules of {name} are changed"), json!({ "user": name }))
         }
         User::Rotate { name, grace, keep, expires_in } => {
+            let Lifetime(expires_in) = match expires_in {
+                Some(lifetime) => lifetime,
+                None => inherited_lifetime(&name, client, printer).await?,
+            };
             let (token, new_token) = generate(expires_in)?;
             let others_ttl_ms = (!keep).then_some(milliseconds(grace));
             let request = v1::AddTokenRequest { user: name, token: Some(new_token), others_ttl_ms };
@@ -60,6 +79,30 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
             print(printer, &text, json!({ "user": name, "removed": true }))
         }
     }
+}
+
+/// Returns the lifetime of the user's newest token, so that a routine rotation does not make a temporary user permanent.
+async fn inherited_lifetime(name: &str, client: &Client, printer: &mut Printer) -> Result<Lifetime, Fault> {
+    let users = client.users().await?;
+    let Some(user) = users.iter().find(|user| user.name == name) else {
+        return Err(
+            Error::new(Reason::NotFound, format!("the cluster has no user \"{}\"", excerpt(name))).into()
+        );
+    };
+    let Some(newest) = user.tokens.last() else {
+        printer.message(&format!(
+            "{name} has no token whose lifetime could be kept, so the new one does not expire"
+        ));
+        return Ok(Lifetime(None));
+    };
+    let lifetime =
+        newest.expires_at_unix_ms.checked_sub(newest.created_at_unix_ms).map(Duration::from_millis);
+    if let Some(time) = lifetime.map(text::rounded) {
+        printer.message(&format!(
+            "like the last one, the new token is valid for {time}; --expires-in changes that"
+        ));
+    }
+    Ok(Lifetime(lifetime))
 }
 
 fn rules(texts: Vec<OsString>) -> Vec<Bytes> {
@@ -83,7 +126,11 @@ pub(super) fn report(outdated_nodes: &[String], printer: &mut Printer) {
     }
 }
 
-fn print(printer: &mut Printer, text: &str, json: serde_json::Value) -> Outcome {
+pub(super) fn warn(warnings: &[String], printer: &mut Printer) {
+    warnings.iter().for_each(|warning| printer.message(&format!("warning: {warning}")));
+}
+
+pub(super) fn print(printer: &mut Printer, text: &str, json: serde_json::Value) -> Outcome {
     match printer.format() {
         Format::Json => printer.json(&json)?,
         Format::Table | Format::Plain => printer.line(text)?,
@@ -94,6 +141,7 @@ fn print(printer: &mut Printer, text: &str, json: serde_json::Value) -> Outcome 
 /// Prints a new token, and the URL that a client can use to connect with it.
 fn print_token(token: &Token, changed: &v1::ChangeUserResponse, printer: &mut Printer) -> Outcome {
     report(&changed.outdated_nodes, printer);
+    warn(&changed.warnings, printer);
     let mut fields = vec![(column("Token", "token"), Cell::from(token.expose()))];
     if let Some(url) = connection_url(token, changed) {
         fields.push((column("URL", "url"), url.into()));
@@ -134,7 +182,9 @@ async fn list(client: &Client, printer: &mut Printer) -> Outcome {
             rows.push(row(user, [Cell::Missing, Cell::Missing, Cell::Missing]));
         }
         for token in &user.tokens {
-            let expires = expiry(token).map_or(Cell::Missing, Cell::Text);
+            let is_marked = printer.format() == Format::Table && token.expires_at_unix_ms <= text::unix_ms();
+            let mark = if is_marked { " (expired)" } else { "" };
+            let expires = expiry(token).map_or(Cell::Missing, |at| Cell::Text(at + mark));
             rows.push(row(user, [Cell::name(&token.id), time(token.created_at_unix_ms).into(), expires]));
         }
     }
@@ -309,5 +359,15 @@ mod tests {
             assert_eq!(ctl(&fake, words).await.exit, 2, "{words:?}");
         }
         assert!(fake.calls().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_rotation_keeps_the_lifetime_unless_it_names_another() {
+        let fake = Fake::start().await;
+        ok(&fake, &["user", "add", "app", "--allow", "admin", "--expires-in", "3h"]).await;
+        assert!(ctl(&fake, &["user", "rotate", "app", "--grace", "0"]).await.err.contains("valid for 3h"));
+        assert!(ok(&fake, &["user", "list"]).await.ends_with("\t2023-11-15T01:13:20Z\n"));
+        ok(&fake, &["user", "rotate", "app", "--grace", "0", "--expires-in", "never"]).await;
+        assert!(ok(&fake, &["user", "list"]).await.ends_with("\t\n"));
     }
 }

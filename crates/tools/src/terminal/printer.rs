@@ -101,6 +101,17 @@ impl Printer {
         self.err_is_terminal
     }
 
+    /// Returns whether stdout shows tables on a terminal, so that a command can draw them again.
+    pub fn is_screen(&self) -> bool {
+        self.out_is_terminal && self.format() == Format::Table
+    }
+
+    /// Returns the number of columns and lines of such a terminal, if it knows them.
+    pub fn screen_size(&self) -> Option<(usize, usize)> {
+        let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
+        (self.is_screen() && size.ws_col > 0).then(|| (size.ws_col.into(), size.ws_row.into()))
+    }
+
     /// Writes bytes to stdout unchanged.
     pub fn data(&mut self, bytes: &[u8]) -> Result<(), Fault> {
         self.out.write_all(bytes).map_err(output_fault)

@@ -7,12 +7,14 @@ use crate::proto::v1;
 use crate::replicas::problem::kinds::{self, Kind};
 
 /// Problems that do not affect availability. Scripts must not wait for an operator to solve them.
-const HARMLESS: [Kind; 6] = [
+const HARMLESS: [Kind; 8] = [
     kinds::CLOCKS_DIFFER,
     kinds::PARTITION_UNBALANCED,
     kinds::NODE_DRAINED,
     kinds::NOT_SECURED,
+    kinds::QUOTA_EXCEEDED,
     kinds::TLS_NOT_UPDATED,
+    kinds::TOKEN_EXPIRING,
     kinds::ZONE_LOSS_NOT_TOLERATED,
 ];
 

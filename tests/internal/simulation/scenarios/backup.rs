@@ -234,5 +234,12 @@ pub async fn restore_ends_as_it_begins() {
 }
 
 fn finish() -> BackupCommand {
-    BackupCommand::FinishRestore { id: 1, ancestors: vec![], users: vec![], settings: [].into() }
+    BackupCommand::FinishRestore {
+        id: 1,
+        ancestors: vec![],
+        users: vec![],
+        settings: [].into(),
+        revocations: Default::default(),
+        quotas: Default::default(),
+    }
 }

@@ -72,7 +72,12 @@ pub async fn run(rng: Rng, recovers_prefix: bool) {
 /// Adds a user, and replaces its token.
 async fn add_user(rng: &Rng) {
     let rules = Rules(vec![Rule::parse(b"read,write *").unwrap()]);
-    let token = |id| Token { hash: TokenHash::from_bytes([id; 32]), created_at: 1, expires_at: None };
+    let token = |id| Token {
+        hash: TokenHash::from_bytes([id; 32]),
+        created_at: 1,
+        expires_at: None,
+        is_declared: false,
+    };
     for change in [
         UserChange::Add { rules, token: Some(token(1)) },
         UserChange::AddToken { token: token(2), others_expire_at: Some(1) },

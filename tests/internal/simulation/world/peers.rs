@@ -102,7 +102,8 @@ async fn serve(process: Process, request: Bytes, timeout: Duration) -> v1::PeerR
     {
         sleep(sim().network.rng.ms(500, 900)).await;
     }
-    let served = process.peer_service.serve(request, &process.share, deadlines, &process).await;
+    let served =
+        process.peer_service.serve(request, &process.share, deadlines, Default::default(), &process).await;
     to_reply(0, served.map(|(response, _)| response))
 }
 

@@ -20,7 +20,7 @@ use crate::kv::assignment::{Assignment, moment};
 use crate::kv::codec::encode_stored;
 use crate::kv::machine::TIME;
 use crate::kv::read::{decode_now, live, record_key, record_range};
-use crate::kv::{Keys, Record, StateError, Txn};
+use crate::kv::{FullQuotas, Keys, Record, StateError, Txn};
 use crate::placement;
 
 /// Stepping over a key takes about as long as reading this many bytes.
@@ -122,7 +122,8 @@ pub fn read(
         Some(lock) => lock.stamp,
         None => decode_now(overlay.get(TIME)?)?,
     };
-    let (response, _) = evaluate(txn, overlay, assignment, ReadLimit::Reader, reserve)?;
+    let (response, _) =
+        evaluate(txn, overlay, assignment, ReadLimit::Reader, &FullQuotas::default(), reserve)?;
 
     // The records of the intent will have its revision, and must count as newer than this read.
     let revision = lock.map_or(response.revision, |lock| lock.revision.saturating_sub(1));
@@ -162,13 +163,17 @@ pub(super) fn evaluate(
     overlay: &mut Overlay,
     assignment: Option<Assignment>,
     read_limit: ReadLimit,
+    quotas: &FullQuotas,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> Evaluated<(TxnResponse, Changed)> {
     let at = moment(assignment.as_ref(), overlay.index, overlay.time);
     let mut records = OverlayRecords::new(overlay, read_limit);
-    let result = txn.evaluate(&mut records, at, |response| reserve(response_bytes(response)));
+    let result = txn.evaluate(&mut records, at, |response, growth| {
+        quotas.check(growth)?;
+        reserve(response_bytes(response))
+    });
     if result.is_err() && injected!(FailedWritesKept) {
-        let _ = Txn::default().then(txn.then[0].clone()).evaluate(&mut records, at, |_| Ok(()));
+        let _ = Txn::default().then(txn.then[0].clone()).evaluate(&mut records, at, |_, _| Ok(()));
     }
     match records.failure {
         Some(failure) => Err(failure.into()),

@@ -12,7 +12,7 @@ use rushkv_protocol::error::{Error, Reason, Result};
 use rushkv_protocol::prefix_end;
 use rushkv_protocol::proto::v1::{TxnResponse, TxnResult};
 use rushkv_protocol::txn::Access;
-use rushkv_protocol::txn::effect::{Branch, Branches, Changed, POSITION, Usage};
+use rushkv_protocol::txn::effect::{Branch, Branches, Changed, Growth, POSITION, Usage};
 
 use super::evaluation::{Reply, from_reply, response_bytes, to_reply};
 use crate::kv::{Keys, Txn};
@@ -114,15 +114,16 @@ struct Outcome {
     response: TxnResponse,
     usage: Usage,
     has_writes: bool,
+    growth: Growth,
 }
 
 impl Report {
     /// Separates what the coordinator needs from the records of both branches.
     pub(super) fn of(Branches { failed_condition, then, otherwise }: Branches) -> (Report, [Changed; 2]) {
         let separate = |branch: Result<Branch>| match branch {
-            Ok(Branch { results, changed, usage }) => {
+            Ok(Branch { results, changed, growth, usage }) => {
                 let response = TxnResponse { results, ..TxnResponse::default() };
-                (Ok(Outcome { response, usage, has_writes: !changed.is_empty() }), changed)
+                (Ok(Outcome { response, usage, has_writes: !changed.is_empty(), growth }), changed)
             }
             Err(error) => (Err(error), Changed::new()),
         };
@@ -136,7 +137,10 @@ impl Report {
         [&self.then, &self.otherwise]
             .into_iter()
             .flatten()
-            .map(|outcome| response_bytes(&outcome.response))
+            .map(|outcome| {
+                response_bytes(&outcome.response)
+                    + outcome.growth.iter().map(|change| size_of_val(change) + change.0.len()).sum::<usize>()
+            })
             .sum()
     }
 }
@@ -148,7 +152,8 @@ impl BorshSerialize for Report {
             let reply = to_reply(branch.as_ref().map(|outcome| outcome.response.encode_to_vec()));
             let (usage, has_writes) =
                 branch.as_ref().map(|outcome| (outcome.usage, outcome.has_writes)).unwrap_or_default();
-            (reply, usage, has_writes).serialize(writer)?;
+            let growth = branch.as_ref().map_or(&[][..], |outcome| &outcome.growth);
+            (reply, usage, has_writes, growth).serialize(writer)?;
         }
         Ok(())
     }
@@ -157,8 +162,8 @@ impl BorshSerialize for Report {
 impl BorshDeserialize for Report {
     fn deserialize_reader<R: io::Read>(reader: &mut R) -> io::Result<Report> {
         let (failed_condition, then, otherwise) = BorshDeserialize::deserialize_reader(reader)?;
-        let branch = |(reply, usage, has_writes): (Reply, Usage, bool)| {
-            Ok(Outcome { response: from_reply(reply)?, usage, has_writes })
+        let branch = |(reply, usage, has_writes, growth): (Reply, Usage, bool, Growth)| {
+            Ok(Outcome { response: from_reply(reply)?, usage, has_writes, growth })
         };
         Ok(Report { failed_condition, then: branch(then), otherwise: branch(otherwise) })
     }
@@ -177,6 +182,7 @@ struct MergedBranch {
     results: Vec<(u32, TxnResult)>,
     usage: Usage,
     has_writes: bool,
+    growth: Growth,
     /// The error with the lowest position. An exceeded limit has none, and comes last.
     error: Option<(u32, Error)>,
 }
@@ -196,6 +202,11 @@ impl Merger {
     /// Returns whether the slices so far write in the branch that `succeeded` selects.
     pub(super) fn has_writes(&self, succeeded: bool) -> bool {
         if succeeded { self.then.has_writes } else { self.otherwise.has_writes }
+    }
+
+    /// Returns the growth of the branch that the slices so far select.
+    pub(super) fn growth(&self) -> &Growth {
+        if self.failed_condition.is_none() { &self.then.growth } else { &self.otherwise.growth }
     }
 
     /// Returns the result of the whole transaction. Call this once all slices are added.
@@ -233,6 +244,7 @@ impl MergedBranch {
         }
         self.usage = self.usage.plus(outcome.usage)?;
         self.has_writes |= outcome.has_writes;
+        self.growth.extend(outcome.growth);
         if self.error.is_none() {
             self.results.extend(positions.iter().copied().zip(outcome.response.results));
         }

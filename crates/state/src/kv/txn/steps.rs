@@ -28,7 +28,7 @@ use super::{
 use crate::kv::assignment::moment;
 use crate::kv::machine::TIME;
 use crate::kv::read::decode_now;
-use crate::kv::{Assignment, Command, Decided, Txn};
+use crate::kv::{Assignment, Command, Decided, FullQuotas, Txn};
 
 /// Maximum number of intents in a Finish or an Ask.
 pub const INTENTS_PER_STEP_MAX: usize = 1024;
@@ -115,6 +115,7 @@ pub struct Validity {
 pub struct Context<'a> {
     pub assignment: Option<Assignment>,
     pub pending: &'a Pending,
+    pub quotas: &'a FullQuotas,
 }
 
 /// The entry of a procedure, and the result that counts if the entry takes effect. After an error, there is nothing to log.
@@ -236,7 +237,7 @@ fn decide_alone(
     // A lack of room for the results is not the outcome of the transaction, so a retry must not get it from the log.
     let has_no_room = Cell::new(false);
     let reserve = |bytes| reserve(bytes).inspect_err(|_| has_no_room.set(true));
-    match evaluate(&decide.txn, overlay, context.assignment, read_limit, reserve) {
+    match evaluate(&decide.txn, overlay, context.assignment, read_limit, context.quotas, reserve) {
         Ok((mut response, records)) => {
             // Whether several tags share a partition must not show, because a split can change it.
             if decide.tags.len() > 1 {
@@ -273,7 +274,8 @@ fn decide_last(
     }
     let mut results = others.results.clone();
     results.add(&others.positions, report);
-    let response = match results.into_response() {
+    let has_room = context.quotas.check(results.growth());
+    let response = match results.into_response().and_then(|response| has_room.map(|()| response)) {
         Ok(response) => response,
         Err(error) => return Ok(Effect::failure(error)),
     };

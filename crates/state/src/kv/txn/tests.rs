@@ -74,7 +74,7 @@ proptest! {
                 let records = branches[usize::from(!response.succeeded)].clone();
                 (response, records)
             });
-            let expected = txn.evaluate(&mut whole, Moment::default(), |_| Ok(()));
+            let expected = txn.evaluate(&mut whole, Moment::default(), |_, _| Ok(()));
             prop_assert_eq!(merged.as_ref().err(), expected.as_ref().err());
             let text = |result| without_etags(format!("(,{result:?}"));
             prop_assert_eq!(text(merged), text(expected));
@@ -129,11 +129,14 @@ impl Leader {
         self.overlay.time = 1000;
         self.overlay.term = TERM;
         let (pending, assignment) = (self.pending(), self.machine.totals().assignment());
-        let (command, result) = procedure(Context { assignment, pending: &pending }, &mut self.overlay)
-            .map_err(|failure| match failure {
-                Failure::Rejected(error) => error,
-                Failure::Unreadable(error) => panic!("{error}"),
-            })?;
+        let (command, result) = procedure(
+            Context { assignment, pending: &pending, quotas: &Default::default() },
+            &mut self.overlay,
+        )
+        .map_err(|failure| match failure {
+            Failure::Rejected(error) => error,
+            Failure::Unreadable(error) => panic!("{error}"),
+        })?;
         self.log.push(encode_command(&command));
         Ok(result)
     }

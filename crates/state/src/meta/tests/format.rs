@@ -42,6 +42,8 @@ fn other_commands() -> Vec<Command> {
             id: 1,
             ancestors: vec!["old".into()],
             users: vec![User { name: "app".into(), rules, tokens: Vec::new() }],
+            revocations: Revocations { declared: [2].into(), others: [3].into() },
+            quotas: [("app/".into(), 4)].into(),
             settings: Settings::default(),
         }),
         Command::Split(SplitCommand::Grow(2)),
@@ -56,6 +58,7 @@ fn other_commands() -> Vec<Command> {
         Command::UpdateUsers {
             revision: 1,
             updates: vec![UserUpdate { name: "app".into(), user: None, action: "remove".into() }],
+            quotas: vec![QuotaUpdate { prefix: "app/".into(), limit: Some(2) }],
         },
     ]
 }

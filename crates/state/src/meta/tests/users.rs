@@ -24,7 +24,7 @@ fn hash(id: u32) -> TokenHash {
 }
 
 fn token(id: u32, created_at: u64) -> Token {
-    Token { hash: hash(id), created_at, expires_at: None }
+    Token { hash: hash(id), created_at, expires_at: None, is_declared: false }
 }
 
 fn change(name: &str, change: UserChange) -> Command {
@@ -62,7 +62,8 @@ fn users_are_added_changed_and_removed() {
 
     assert_eq!(apply(&mut state, change("app", UserChange::Remove)), Ok(Response::Users(4)));
     assert_eq!(state.users.by_name.keys().collect::<Vec<_>>(), ["web"]);
-    assert_eq!(apply(&mut state, add("app", 1)), Ok(Response::Users(5)), "the name is free again");
+    assert_rejected(&mut state, add("app", 1), "was revoked or has expired");
+    assert_eq!(apply(&mut state, add("app", 9)), Ok(Response::Users(5)), "the name is free again");
 }
 
 #[test]
@@ -292,4 +293,26 @@ fn a_reader_of_backups_can_not_flood_the_audit_log() {
         state.apply(Command::Audited { entry, command: Box::new(Command::RecordOnce) }).unwrap();
     }
     assert_eq!(state.audit_log.iter().map(|entry| entry.at).collect::<Vec<_>>(), [1000, 3000, 601_000]);
+}
+
+#[test]
+fn a_restore_keeps_the_restrictions_of_both_clusters() {
+    let user = |name: &str, tokens: Vec<Token>| crate::meta::User {
+        name: name.into(),
+        rules: Rules::default(),
+        tokens,
+    };
+    let mut users = crate::meta::Users::default();
+    let present = user("present", (1..=3).map(|id| token(id, 0)).collect());
+    users.restore(vec![present], Default::default(), [("a/".into(), 1)].into()).unwrap();
+    users.apply("present".into(), UserChange::RevokeToken(hash(3))).unwrap();
+
+    let expiring = Token { expires_at: Some(9), ..token(2, 0) };
+    let saved = vec![user("present", vec![expiring]), user("saved", vec![token(3, 0), token(4, 0)])];
+    let revocations = crate::meta::Revocations { declared: [hash(1).start()].into(), ..Default::default() };
+    users.restore(saved, revocations, [("a/".into(), 5), ("b/".into(), 6)].into()).unwrap();
+    assert_eq!(Vec::from_iter(users.tokens().copied()), [expiring, token(4, 0)]);
+    assert_eq!(Vec::from_iter(users.quotas.values().copied()), [1, 6]);
+    let again = UserChange::AddToken { token: token(1, 0), others_expire_at: None };
+    assert!(users.apply("saved".into(), again).unwrap_err().contains("was revoked"));
 }

@@ -82,6 +82,8 @@ pub async fn restore(
             restore: restore.id,
             ancestors,
             users: newest.users.clone(),
+            revocations: newest.revocations.clone(),
+            quotas: newest.quotas.clone(),
             settings,
         };
         patiently(|| client.finish_restore(finish.clone())).await?;
@@ -246,13 +248,20 @@ fn check_cluster(newest: &Cut, cluster: &Cut, keep_users: bool) -> Result<()> {
                 .into(),
         ));
     }
-    match newest
-        .users
-        .iter()
-        .find(|user| !keep_users && cluster.users.iter().any(|present| present.name == user.name))
-    {
+    // With a token that the backup knows, it is the same user, which automation has declared again. The restore merges them.
+    let is_taken = |saved: &&v1::SavedUser| {
+        let is_known = |token: &v1::SavedToken| {
+            let mut revoked =
+                newest.revocations.iter().flat_map(|all| all.declared.iter().chain(&all.others));
+            saved.tokens.iter().any(|old| old.hash.starts_with(&token.hash))
+                || revoked.any(|start| *token.hash == start.to_be_bytes())
+        };
+        cluster.users.iter().any(|user| user.name == saved.name && !user.tokens.iter().any(is_known))
+    };
+    match newest.users.iter().find(is_taken).filter(|_| !keep_users) {
         Some(v1::SavedUser { name, .. }) => Err(refused(format!(
-            "the user {name} exists already, so its old tokens would not work; run rushkvctl user remove {name}, or add --keep-users"
+            "the user {name} exists already, so its old tokens would not work; add --keep-users, or run rushkvctl user remove \
+             {name}, which revokes its new tokens for good"
         ))),
         None => Ok(()),
     }

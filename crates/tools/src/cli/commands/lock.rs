@@ -54,7 +54,11 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Args) -> Outcome {
         Ok(None) if lock.was_taken_away() => {
             return lost("was deleted or taken by someone else, so the command was terminated");
         }
-        Ok(None) => return lost("could not be renewed, so the command was terminated"),
+        Ok(None) => {
+            return lost(
+                "could not be renewed, so the command was terminated; check the cluster and the token",
+            );
+        }
         Ok(Some(_)) | Err(_) => {}
     }
     match lock.release().await {

@@ -1,0 +1,156 @@
+//! Finds out how much each prefix with a quota stores, and tells the replicas which ones are full.
+//!
+//! Each replica counts its own records. Each node asks all others for the partitions that they lead, so quotas also work while
+//! group 0 has no leader. Without quotas, nothing is counted or sent.
+
+mod table;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, sleep};
+
+use crate::meta::TokenIndex;
+use crate::peer::{NodeRequest, PeerRequest, Peers};
+use crate::proto::v1::QuotaUsage;
+use crate::replicas::quotas::UsageReport;
+use crate::replicas::{ClusterView, Local, Replica, Replicas};
+use crate::runtime;
+use table::Table;
+
+/// A writer can exceed a quota by what it writes in about this time.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A replica that can't be read would otherwise be read all the time.
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub struct Quotas {
+    view: Arc<ClusterView>,
+    replicas: Arc<Replicas>,
+    peers: Arc<Peers>,
+    /// The limits are published with the users.
+    users: watch::Receiver<Arc<TokenIndex>>,
+    table: Mutex<Table>,
+}
+
+impl Quotas {
+    pub(crate) fn new(
+        local: &Local,
+        peers: Arc<Peers>,
+        users: watch::Receiver<Arc<TokenIndex>>,
+    ) -> Arc<Quotas> {
+        Arc::new(Quotas {
+            view: local.view.clone(),
+            replicas: local.replicas.clone(),
+            peers,
+            users,
+            table: Mutex::default(),
+        })
+    }
+
+    /// Adds up the latest reports, and puts the result into force. Returns all quotas, sorted by prefix.
+    pub fn refresh(&self) -> Vec<QuotaUsage> {
+        let Some(cluster) = self.view.cluster() else { return Vec::new() };
+        let mut table = self.table.lock();
+        let usage = table.sum(&self.users.borrow().users().quotas, &cluster.routing);
+        self.replicas.set_full_quotas(self.replicas.full_quotas().next(&usage, Instant::now()));
+        usage
+    }
+
+    /// Returns the usage of the partitions that this node leads.
+    pub fn report(&self) -> UsageReport {
+        self.replicas.usage_report(self.prefixes())
+    }
+
+    fn prefixes(&self) -> Vec<String> {
+        self.users.borrow().users().quotas.keys().cloned().collect()
+    }
+}
+
+/// Collects the reports of all nodes. One that hangs does not delay the others.
+pub(crate) async fn collect(quotas: Weak<Quotas>) {
+    let Some(mut users) = quotas.upgrade().map(|quotas| quotas.users.clone()) else { return };
+    let mut tick = tokio::time::interval(INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut asked = BTreeSet::new();
+    let mut responses = FuturesUnordered::new();
+    loop {
+        let response = tokio::select! {
+            biased;
+            Some(response) = responses.next() => Some(response),
+            Ok(()) = users.changed() => None,
+            _ = tick.tick() => None,
+        };
+        let Some(quotas) = quotas.upgrade() else { return };
+        if let Some((node, report)) = response {
+            asked.remove(&node);
+            quotas.table.lock().add(report);
+            // Otherwise, the last response or the next round includes this one.
+            if asked.is_empty() {
+                quotas.refresh();
+            }
+            continue;
+        }
+        let own = quotas.report();
+        quotas.table.lock().add(own);
+        let has_quotas = !quotas.refresh().is_empty();
+        let Some(me) = quotas.view.local_member().filter(|_| has_quotas) else { continue };
+        let state = me.state.borrow().clone();
+        for &node in state.members.keys().filter(|node| **node != me.number() && asked.insert(**node)) {
+            let peers = quotas.peers.clone();
+            responses.push(async move {
+                let report = peers.ask::<UsageReport>(
+                    node,
+                    PeerRequest::Node(NodeRequest::Usage),
+                    Instant::now() + REPORT_TIMEOUT,
+                );
+                // Health reports a node that does not respond.
+                (node, report.await.unwrap_or_default())
+            });
+        }
+    }
+}
+
+/// Counts one replica after another, if it lacks a prefix. Followers count, too, so that they can take over without a gap.
+pub(crate) async fn count(quotas: Weak<Quotas>) {
+    while let Some((prefixes, mut replicas)) =
+        quotas.upgrade().map(|quotas| (quotas.prefixes(), quotas.replicas.all()))
+    {
+        let mut pause = INTERVAL;
+        let is_counted = |replica: &Replica| {
+            replica.totals.usage.get(&prefixes).is_some_and(|(_, bytes)| !bytes.contains(&None))
+        };
+        replicas.retain(|(_, replica)| {
+            !prefixes.is_empty() && replica.group.damage().is_none() && !is_counted(replica)
+        });
+        replicas.sort_by_cached_key(|(_, replica)| !replica.group.leads());
+        for (partition, replica) in replicas {
+            if let Err(error) = count_replica(&replica, prefixes.clone()).await {
+                tracing::warn!(%partition, error, "failed to count the usage of quotas; it is too low until a retry succeeds");
+                pause = PAUSE_AFTER_FAILURE;
+            }
+        }
+        sleep(pause).await;
+    }
+}
+
+async fn count_replica(replica: &Replica, prefixes: Vec<String>) -> Result<(), String> {
+    let totals = replica.totals.clone();
+    let begun = replica
+        .group
+        .between_applies(move |keyspace| Some(totals.usage.begin(prefixes, totals.assignment()?, keyspace)));
+    let Some(Some(count)) = begun.await else { return Ok(()) };
+    // The thread stops reading when this task is aborted.
+    let task = Arc::new(());
+    let waiting = Arc::downgrade(&task);
+    let totals = replica.totals.clone();
+    runtime::try_blocking(move || totals.usage.finish(count?, || waiting.strong_count() > 0)).await
+}
