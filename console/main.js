@@ -7,13 +7,16 @@ import { keepSampling, may, needsToken, session, setToken } from "./session.js";
 import { cluster } from "./views/cluster.js";
 import { keys } from "./views/keys.js";
 import { overview } from "./views/overview.js";
+import { quotas, top } from "./views/usage.js";
 import { audit, users } from "./views/users.js";
 import { command, input, link, loaded, notice, placeholder, submit } from "./widgets.js";
 
 const VIEWS = [
   { name: "", title: "Overview", draw: overview },
   { name: "cluster", title: "Cluster", draw: cluster },
+  { name: "top", title: "Top", draw: top },
   { name: "keys", title: "Keys", draw: keys },
+  { name: "quotas", title: "Quotas", draw: quotas },
   { name: "users", title: "Users", draw: users },
   { name: "audit", title: "Audit log", draw: audit },
 ];

@@ -189,6 +189,21 @@ async function drainingUsersAndAuditLog() {
   await page.locator(".chart", { hasText: /^Latency.*peak \d/ }).waitFor();
 }
 
+async function topAndQuotas() {
+  await follow("Top");
+  await api("PUT", "kv/hot/key", "value");
+  for (let count = 0; count < 120; count++) await api("GET", "kv/hot/key");
+  await see("hot/key");
+  await inspect("top");
+  await follow("Quotas");
+  await see("There are no quotas");
+  await api("POST", "rpc/Usage/SetQuota", { prefix: "hot/", limit_bytes: 1 });
+  await page.getByRole("cell", { name: "full" }).waitFor();
+  await inspect("quotas");
+  await api("POST", "rpc/Usage/SetQuota", { prefix: "hot/", remove: true });
+  await api("DELETE", "kv/hot/key");
+}
+
 async function usersWithFewerRights() {
   await signIn(tokens.reader);
   await see("Tolerated failures");
@@ -270,7 +285,7 @@ async function main() {
   page.on("dialog", (dialog) => complaints.push("a script in a key or value has run") && dialog.dismiss());
   page.on("console", (it) => it.type() === "error" && !it.text().includes("Failed to load") && complaints.push(it.text()));
   page.on("request", (it) => (!it.url().startsWith(base) || it.url().includes("rushkv-token")) && complaints.push(it.url()));
-  const common = [anEmptyStore, theTreeSkipsLargeBranches, editsOverwriteNobody, hostileKeysAndValues, drainingUsersAndAuditLog];
+  const common = [anEmptyStore, theTreeSkipsLargeBranches, editsOverwriteNobody, hostileKeysAndValues, topAndQuotas, drainingUsersAndAuditLog];
   const steps = tokens.admin ? [signingIn, ...common, usersWithFewerRights] : [...common, foreignPagesGetNothing];
   try {
     await visit("");

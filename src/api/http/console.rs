@@ -19,7 +19,8 @@ macro_rules! files {
 pub(super) const FILES: &[File] = files! {
     "index.html" "icon.svg" "theme.css" "style.css"
     "main.js" "api.js" "bytes.js" "chart.js" "dom.js" "format.js" "problems.js" "session.js" "widgets.js"
-    "views/overview.js" "views/cluster.js" "views/node-change.js" "views/keys.js" "views/record.js" "views/users.js"
+    "views/overview.js" "views/cluster.js" "views/node-change.js" "views/keys.js" "views/record.js"
+    "views/usage.js" "views/users.js"
 };
 
 impl File {

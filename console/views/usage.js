@@ -1,0 +1,93 @@
+// Who causes the load, why calls were slow, and how full the quotas are: rushkvctl top and rushkvctl quota list.
+
+import { live, rpc } from "../api.js";
+import { fromText, show } from "../bytes.js";
+import { h } from "../dom.js";
+import { duration, number, shorten, size } from "../format.js";
+import { may } from "../session.js";
+import { badge, command, forbidden, heading, loaded, placeholder, table } from "../widgets.js";
+
+const ROWS = 8;
+
+function page(title, about, method, draw) {
+  const content = may("monitor") ? loaded(live(method, () => rpc(method)), draw) : h("section.card", forbidden("monitor"));
+  return [h("div", heading(title), h("p.muted", about)), content];
+}
+
+/** The rows change their order all the time, so their position identifies them. */
+function card(title, columns, items, cells) {
+  const rows = items.slice(0, ROWS).map((item, at) => [at, ...cells(item)]);
+  return h("section.card", h("h2", title), rows.length ? table(title, columns, rows) : h("p.muted", "None"));
+}
+
+const keyOf = ({ key }) => (key == null ? h("span.muted", "hidden") : h("code", shorten(show(atob(key)), 60)));
+
+const userCells = (row) => [
+  h("strong", row.user),
+  number(row.calls_per_second),
+  number(row.errors_per_second),
+  `${size(row.received_bytes_per_second)} / ${size(row.sent_bytes_per_second)}`,
+];
+
+const keyCells = (row) => [
+  keyOf(row),
+  `${number(row.reads_per_second)} / ${number(row.writes_per_second)}`,
+  String(row.partition),
+  row.user,
+];
+
+const partitionCells = (row) => [String(row.partition), number(row.calls_per_second), row.leader];
+
+const nodeCells = (row) => [
+  row.node,
+  row.is_reachable ? number(row.calls_per_second) : badge("bad", "no response"),
+  row.fsync_ms == null ? "–" : `${number(row.fsync_ms)} ms`,
+];
+
+function slowCells(call) {
+  const part = (ms) => h(2 * ms > call.total_ms ? "strong" : "span.muted", number(ms));
+  return [
+    [`${call.method} ${duration(Date.now() - call.at_unix_ms)} ago`, call.error && h("p.muted", call.error)],
+    call.user,
+    call.node,
+    number(call.total_ms),
+    ...[call.queue_ms, call.lock_ms, call.disk_ms, call.replication_ms].map(part),
+    call.partition != null && keyOf(call),
+  ];
+}
+
+export function top() {
+  const about = "Means over the last 10 s. Keys and partitions are estimated from a sample. Keys that you may not read are hidden.";
+  const slowColumns = ["Call", "User", "Node", "Total ms", "Queue", "Lock", "Disk", "Replication", "Key"];
+  const bySlowness = (one, other) => one.is_reachable - other.is_reachable || (other.fsync_ms ?? 0) - (one.fsync_ms ?? 0);
+  return page("Top", about, "Usage/Top", ({ users, keys, partitions, nodes, slow_calls }) => [
+    h(
+      "div.halves",
+      card("Busiest users", ["User", "Calls/s", "Errors/s", "In / out per s"], users, userCells),
+      card("Hottest keys", ["Key", "Reads / writes per s", "Partition", "Main user"], keys, keyCells),
+      card("Busiest partitions", ["Partition", "Calls/s", "Leader"], partitions, partitionCells),
+      card("Nodes", ["Node", "Calls/s", "Fsync"], nodes.toSorted(bySlowness), nodeCells),
+    ),
+    card("Slow calls", slowColumns, slow_calls, slowCells),
+  ]);
+}
+
+function quotaRow({ prefix, used_bytes, limit_bytes, is_complete }) {
+  const pattern = `${show(fromText(prefix))}*`;
+  const bar = h("progress", { max: limit_bytes, value: used_bytes, "aria-label": `Usage of ${pattern}` });
+  const below = is_complete ? badge("good", "ok") : badge("info", "counting");
+  const state = Number(used_bytes) >= Number(limit_bytes) ? badge("bad", "full") : below;
+  return [pattern, h("code", pattern), [bar, size(used_bytes)], size(limit_bytes), state];
+}
+
+export function quotas() {
+  const about = "Below a full prefix, writes that add data fail. To change quotas, run rushkvctl quota.";
+  return page("Quotas", about, "Usage/ListQuotas", ({ quotas }) =>
+    h(
+      "section.card",
+      quotas.length
+        ? table("Quotas", ["Prefix", "Used", "Limit", "State"], quotas.map(quotaRow))
+        : placeholder("There are no quotas", command("rushkvctl quota set 'app/*' 10GiB")),
+    ),
+  );
+}
