@@ -10,7 +10,7 @@ import time
 import urllib.parse
 import urllib.request
 
-from harness import REPO, Cluster, Failed, free_port, poll, run
+from harness import REPO, Cluster, Failed, ctl, free_port, poll, run
 from monitoring import DASHBOARDS, documented, panels_of
 
 NODES = 3
@@ -85,6 +85,8 @@ def substitute(text):
 
 def load(nodes, seconds):
     """Make successful and failing calls of every kind on every node for this many seconds."""
+    ctl("-s", nodes[0].address, "quota", "set", "bench-*", "1TB")
+    ctl("-s", nodes[0].address, "user", "add", "app", "--allow=monitor", "--expires-in=90d")
     benches = [
         subprocess.Popen(
             # Use different prefixes, because the benchmark refuses to run on existing keys.
