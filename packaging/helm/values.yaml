@@ -125,7 +125,9 @@ secrets:
 users:
   - name: app
     allow: ["read,write *"]
-# Whether the job removes all other users.
+# The limit of each prefix, such as {"app/*": 10GiB}.
+quotas: {}
+# Whether the job removes all other users and, unless `quotas` is empty, all other quotas.
 pruneUsers: false
 
 # Continuous backups by the user "backup". See docs/operations/backup.md.

@@ -33,6 +33,12 @@ data:
     allow = {{ toJson .allow }}
     token_files = {{ toJson $files }}
     {{- end }}
+    {{- with .Values.quotas }}
+    [quotas]
+    {{- range $prefix, $limit := . }}
+    {{ toJson $prefix }} = {{ toJson $limit }}
+    {{- end }}
+    {{- end }}
 {{- /* Without nodes, the job could only fail. A restore brings its own users. */}}
 {{- if and .Values.replicas (not .Values.backup.restore) }}
 ---
