@@ -1,6 +1,7 @@
 //! Keeps leadership from moving back and forth: a level rises immediately, but falls only after a minute without problems.
 //! This time doubles if the problems return soon, for example because the free disk space stays close to the reserve.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rushkv_protocol::backoff::Backoff;
@@ -16,8 +17,8 @@ const BETTER_AFTER_MAX: Duration = Duration::from_secs(600);
 #[derive(Debug)]
 pub(super) struct History {
     level: u32,
-    /// Set while the observed level stays below `level`. Holds the time when that began, and the highest one since.
-    improvement: Option<(Instant, u32)>,
+    /// When each level was last observed, unless that is longer ago than `better_after`.
+    seen_at: BTreeMap<u32, Instant>,
     /// How long the next improvement must last.
     better_after: Backoff,
     /// The level after the last change that was large enough to move leadership. Smaller changes don't count as
@@ -31,7 +32,7 @@ impl Default for History {
     fn default() -> History {
         History {
             level: 0,
-            improvement: None,
+            seen_at: BTreeMap::new(),
             better_after: Backoff::new(BETTER_AFTER, BETTER_AFTER_MAX),
             reference: 0,
             improved_at: None,
@@ -44,23 +45,18 @@ impl History {
         self.level
     }
 
-    /// Records an observation, and returns the level to report.
+    /// Records an observation, and returns the level to report: the highest recent one. A recovery passes through the levels in
+    /// between, and must not wait again at each of them.
     pub fn observe(&mut self, seen: u32, now: Instant) -> u32 {
-        if seen >= self.level {
-            self.set_level(seen, now);
-            return seen;
-        }
-        let (since, highest) =
-            self.improvement.map_or((now, seen), |(since, highest)| (since, highest.max(seen)));
-        match now - since >= self.better_after.delay() {
-            true => self.set_level(highest, now),
-            false => self.improvement = Some((since, highest)),
-        }
+        let better_after = self.better_after.delay();
+        self.seen_at.retain(|_, at| now - *at <= better_after);
+        self.seen_at.insert(seen, now);
+        self.set_level(self.seen_at.keys().copied().fold(seen, u32::max), now);
         self.level
     }
 
     fn set_level(&mut self, level: u32, now: Instant) {
-        (self.level, self.improvement) = (level, None);
+        self.level = level;
         if level.abs_diff(self.reference) < MARGIN {
             return;
         }
@@ -120,6 +116,12 @@ mod tests {
         levels(&mut history, &mut now, [0; 600]);
         let seconds = recovery_seconds(&mut history, &mut now, [CANT_WRITE]);
         assert_eq!(seconds, 61, "the node was healthy for long enough");
+    }
+
+    #[test]
+    fn a_gradual_recovery_takes_one_minute_too() {
+        let (mut history, mut now) = (History::default(), Instant::now());
+        assert_eq!(recovery_seconds(&mut history, &mut now, [5, 3, 2]), 61);
     }
 
     #[test]
