@@ -242,10 +242,18 @@ impl Users {
             }
         };
         next.by_name.values_mut().for_each(|user| restrict(Arc::make_mut(user)));
-        for mut user in users.into_iter().filter(|user| !self.by_name.contains_key(&user.name)) {
+        for mut user in users.iter().filter(|user| !self.by_name.contains_key(&user.name)).cloned() {
             restrict(&mut user);
+            // A token that this cluster has given to another user stays there.
+            user.tokens.retain(|token| self.check_unused(&token.hash).is_ok());
             next.insert(user)?;
         }
+        // A declaration would make the tokens permanent that were left out.
+        let expiring = |mut user: User| {
+            user.tokens.retain(|token| token.expires_at.is_some() && !revocations.contains(&token.hash));
+            Arc::new(user)
+        };
+        next.remember_revoked(&Vec::from_iter(users.into_iter().map(expiring)));
         let missing = quotas.into_iter().filter(|(prefix, _)| !self.quotas.contains_key(prefix));
         next.set_quotas(missing.map(|(prefix, limit)| QuotaUpdate { prefix, limit: Some(limit) }).collect())?;
         *self = next;

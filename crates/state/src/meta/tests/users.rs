@@ -316,3 +316,17 @@ fn a_restore_keeps_the_restrictions_of_both_clusters() {
     let again = UserChange::AddToken { token: token(1, 0), others_expire_at: None };
     assert!(users.apply("saved".into(), again).unwrap_err().contains("was revoked"));
 }
+
+#[test]
+fn a_restore_neither_fails_at_a_moved_token_nor_forgets_an_expiry() {
+    let user = |name: &str, tokens| crate::meta::User { name: name.into(), rules: Rules::default(), tokens };
+    let mut users = crate::meta::Users::default();
+    let present = vec![user("kept", vec![token(1, 0)]), user("renamed", vec![token(2, 0)])];
+    users.restore(present, Default::default(), Default::default()).unwrap();
+
+    let expired = Token { expires_at: Some(9), ..token(3, 0) };
+    let saved = vec![user("kept", vec![expired, token(4, 0)]), user("old", vec![token(2, 0)])];
+    users.restore(saved, Default::default(), Default::default()).unwrap();
+    assert_eq!(Vec::from_iter(users.tokens().copied()), [token(1, 0), token(2, 0)]);
+    assert_eq!([2, 3, 4].map(|id| users.revocations.contains(&hash(id))), [false, true, false]);
+}
