@@ -32,7 +32,7 @@ impl NodeService {
         let mut warnings = Vec::new();
         let changed = match convert(request.into_inner()) {
             Ok((name, change)) => {
-                warnings.extend(self.node.users.warning(&name, &change, &by));
+                warnings = self.node.users.warnings(&name, &change, &by);
                 limit.write(self.node.users.change_user(&name, change, &by, limit.node)).await
             }
             Err(error) => Err(error),

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rushkv_protocol::units::show_size;
 
-use crate::meta::{Actor, AuditEntry, QuotaLimits, QuotaUpdate, Token, User, UserUpdate, Users};
+use crate::limits::TOKENS_PER_USER_MAX;
+use crate::meta::{ANONYMOUS, Actor, AuditEntry, QuotaLimits, QuotaUpdate, Token, User, UserUpdate, Users};
 use crate::proto::v1;
 
 /// The users and quotas that an operator wants.
@@ -38,61 +39,54 @@ pub fn plan(current: &Users, Declaration { users, quotas, prune }: &Declaration,
     let declared = by_hash(users.iter().flat_map(|user| &user.tokens));
     for user in users {
         let old = current.by_name.get(&user.name).map(|old| &**old);
-        let mut tokens = Vec::new();
-        let mut retired = Vec::new();
-        for token in &user.tokens {
-            // A token keeps its times, even if it moves to another user.
-            let token = Token { is_declared: true, ..*known.get(token.hash.as_bytes()).unwrap_or(token) };
-            let is_dead = current.revocations.contains(&token.hash) || token.is_expired(now);
-            if is_dead {
-                retired.push(format!("{} was revoked or has expired, and stays invalid", token.hash.id()));
-            } else if token.expires_at.is_some() {
-                retired.push(format!("{} has an expiry, and keeps it", token.hash.id()));
-            }
-            let is_own = old.is_some_and(|old| find(old, &token).is_some());
-            tokens.extend((is_own || !is_dead).then_some(token));
-        }
+        // A token keeps its times, even if it moves to another user.
+        let with_times =
+            |token: &Token| Token { is_declared: true, ..*known.get(token.hash.as_bytes()).unwrap_or(token) };
+        let (dead, mut tokens): (Vec<Token>, Vec<Token>) = (user.tokens.iter().map(with_times))
+            .partition(|token| current.revocations.contains(&token.hash) || token.is_expired(now));
+        let expiring = Vec::from_iter(tokens.iter().filter(|token| token.expires_at.is_some()).copied());
 
-        let stays_removed = old.is_none() && tokens.is_empty() && !retired.is_empty();
+        let stays_removed = old.is_none() && tokens.is_empty() && !dead.is_empty();
+        let name = &user.name;
         let result = if stays_removed { "is not added" } else { "keeps its live tokens" };
-        let warning = |state| {
-            format!("the token {state}; the user {} {result}; declare a new token instead", user.name)
-        };
-        plan.warnings.extend(retired.iter().map(warning));
+        plan.warnings.extend(dead.iter().map(|token| token.hash.id()).map(|id| {
+            format!("the token {id} was revoked or has expired, and stays invalid; the user {name} {result}; declare a current token instead")
+        }));
+        plan.warnings.extend(expiring.iter().map(|token| token.hash.id()).map(|id| {
+            format!("the token {id} of {name} has an expiry, and keeps it; declare its replacement in time")
+        }));
         if stays_removed {
             continue;
         }
-        if let Some(old) = old.filter(|_| !retired.is_empty()) {
-            // The declaration is older than a rotation, so it lacks the replacement that the clients use.
-            let is_kept =
-                |token: &&Token| !token.is_expired(now) && !declared.contains_key(token.hash.as_bytes());
-            for token in old.tokens.iter().filter(is_kept) {
-                let (id, name) = (token.hash.id(), &user.name);
-                plan.warnings.extend(token.is_declared.then(|| {
-                    format!("the token {id} is no longer declared, but stays valid; to end it, run rushkvctl user revoke {name} {id}")
-                }));
-                tokens.push(*token);
+        if let Some(old) = old.filter(|_| !dead.is_empty() || !expiring.is_empty()) {
+            // The declaration is older than a rotation, so it lacks the replacement that the clients use. While all of its tokens
+            // work, leaving one out still revokes that.
+            let is_kept = |token: &&Token| {
+                let may_be_replacement = !token.is_declared || !dead.is_empty();
+                may_be_replacement && !token.is_expired(now) && !declared.contains_key(token.hash.as_bytes())
+            };
+            let kept = Vec::from_iter(old.tokens.iter().filter(is_kept).copied());
+            tokens.extend(dead.iter().filter(|token| find(old, token).is_some()));
+            plan.keep_tokens(old, &mut tokens, kept, now);
+            if gains_rules(Some(old), user) {
+                plan.warnings
+                    .push(format!("the user {name} gets more rules from a declaration that may be outdated"));
             }
-            if user.rules.0.iter().any(|rule| !old.rules.0.contains(rule)) {
-                plan.warnings.push(format!(
-                    "the user {} gets more rules from a declaration that may be outdated",
-                    user.name
-                ));
-            }
+        }
+        if name == ANONYMOUS && gains_rules(old, user) {
+            plan.warnings.push("clients without a token get more rules".into());
         }
         let is_permanent = |tokens: &[Token]| tokens.iter().any(|token| token.expires_at.is_none());
         if old.is_some_and(|old| !old.tokens.is_empty() && !is_permanent(&old.tokens))
             && is_permanent(&tokens)
         {
-            plan.warnings.push(format!(
-                "the user {} had only tokens that expire; a declared one never does",
-                user.name
-            ));
+            plan.warnings
+                .push(format!("the user {name} had only tokens that expire; a declared one never does"));
         }
         tokens.sort_by_key(|token| token.created_at);
         let new = User { tokens, ..user.clone() };
         let differences = differences(old, &new);
-        plan.add(&user.name, Some(new), differences);
+        plan.add(name, Some(new), differences);
     }
     let names: BTreeSet<&String> = users.iter().map(|user| &user.name).collect();
     for name in current.by_name.keys().filter(|name| !names.contains(name)) {
@@ -104,6 +98,9 @@ pub fn plan(current: &Users, Declaration { users, quotas, prune }: &Declaration,
     if let Some(quotas) = quotas {
         let pruned = current.quotas.keys().filter(|prefix| *prune && !quotas.contains_key(*prefix));
         for prefix in quotas.keys().chain(pruned) {
+            if let Some(old) = current.quotas.get(prefix).filter(|old| quotas.get(prefix) > Some(*old)) {
+                plan.warnings.push(format!("the quota of {prefix}* was only {}", show_size(*old)));
+            }
             plan.set_quota(
                 current,
                 QuotaUpdate { prefix: prefix.clone(), limit: quotas.get(prefix).copied() },
@@ -111,6 +108,10 @@ pub fn plan(current: &Users, Declaration { users, quotas, prune }: &Declaration,
         }
     }
     plan
+}
+
+fn gains_rules(old: Option<&User>, new: &User) -> bool {
+    new.rules.0.iter().any(|rule| old.is_none_or(|old| !old.rules.0.contains(rule)))
 }
 
 fn by_hash<'a>(tokens: impl Iterator<Item = &'a Token>) -> BTreeMap<&'a [u8; 32], Token> {
@@ -155,6 +156,26 @@ impl Plan {
         let subject = format!("{}* {}", update.prefix, show_size(limit));
         self.differences.push(v1::UserDifference { user: String::new(), action: action.into(), subject });
         self.quotas.push(update);
+    }
+
+    /// Adds `kept` to the declared tokens of a user. If that makes too many, expired and then new ones give way.
+    fn keep_tokens(&mut self, old: &User, tokens: &mut Vec<Token>, kept: Vec<Token>, now: u64) {
+        let name = &old.name;
+        self.warnings.extend(kept.iter().filter(|token| token.is_declared).map(|token| token.hash.id()).map(|id| {
+            format!("the token {id} is no longer declared, but stays valid; to end it, run rushkvctl user revoke {name} {id}")
+        }));
+        tokens.extend(kept);
+        if tokens.len() > TOKENS_PER_USER_MAX {
+            tokens.retain(|token| !token.is_expired(now));
+        }
+        while tokens.len() > TOKENS_PER_USER_MAX
+            && let Some(at) = tokens.iter().rposition(|token| find(old, token).is_none())
+        {
+            let id = tokens.remove(at).hash.id();
+            self.warnings.push(format!(
+                "the token {id} is not added, because {name} has {TOKENS_PER_USER_MAX}; revoke one"
+            ));
+        }
     }
 
     fn add(&mut self, name: &str, user: Option<User>, differences: Vec<Difference>) {
@@ -279,6 +300,43 @@ mod tests {
         for part in ["user revoke app 02020202", "app gets more rules", "job had only tokens that expire"] {
             assert!(warnings.contains(part), "{warnings}");
         }
+    }
+
+    #[test]
+    fn a_token_with_an_expiry_does_not_keep_another_from_leaving_the_declaration() {
+        let mut users = Users::default();
+        let mut both = user("app", &["monitor"], &[1, 2], 10);
+        both.tokens[0].expires_at = Some(NOW + 1);
+        apply(&mut users, &[both], false);
+        assert_eq!(
+            apply(&mut users, &[user("app", &["monitor"], &[1], 20)], false),
+            ["user apply app: revoke token 02020202"]
+        );
+    }
+
+    #[test]
+    fn kept_tokens_leave_out_a_new_one_instead_of_failing_the_apply() {
+        let mut users = Users::default();
+        let full = Vec::from_iter(1..=TOKENS_PER_USER_MAX as u8);
+        for tokens in [&[98][..], &full] {
+            apply(&mut users, &[user("app", &["monitor"], tokens, 10)], false);
+        }
+        let Plan { updates, warnings, .. } = plan(&users, &[user("app", &["monitor"], &[98, 99], 20)], false);
+        assert!(updates.is_empty() && warnings.concat().contains("63636363 is not added"), "{warnings:?}");
+    }
+
+    #[test]
+    fn an_apply_warns_of_more_rules_without_a_token_and_of_a_higher_quota() {
+        let users = Users { quotas: QuotaLimits::from([("a/".into(), 1)]).into(), ..Users::default() };
+        let declaration = Declaration {
+            users: vec![user(ANONYMOUS, &["read *"], &[], 10)],
+            quotas: Some([("a/".into(), 2)].into()),
+            prune: false,
+        };
+        assert_eq!(
+            super::plan(&users, &declaration, NOW).warnings,
+            ["clients without a token get more rules", "the quota of a/* was only 1B"]
+        );
     }
 
     #[test]

@@ -23,7 +23,12 @@ pub fn notice(users: &Users, now: u64) -> Option<Problem> {
     let mut soon: Vec<_> = next(users, now).filter(|(at, ..)| at - now < NOTICE_MS).collect();
     soon.sort_by_key(|(at, ..)| *at);
     let describe = |(at, user, token): &(u64, &str, &Token)| {
-        format!("the token {} of {user} expires within {}h", token.hash.id(), (at - now).div_ceil(HOUR_MS))
+        let outlasts = |other: &&Token| other.expires_at.is_none_or(|other| other > *at);
+        let successor = users.by_name[*user].tokens.iter().rfind(outlasts);
+        let successor =
+            successor.map_or("has no successor".into(), |it| format!("{} outlasts it", it.hash.id()));
+        let hours = (at - now).div_ceil(HOUR_MS);
+        format!("the token {} of {user} expires within {hours}h, and {successor}", token.hash.id())
     };
     let mut parts: Vec<String> = soon.iter().take(NAMED_MAX).map(describe).collect();
     parts.extend((soon.len() > NAMED_MAX).then(|| "rushkvctl user list shows more".into()));

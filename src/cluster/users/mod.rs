@@ -203,22 +203,35 @@ impl UserDirectory {
     }
 
     /// Returns what the caller may not expect of a change.
-    pub fn warning(&self, name: &str, change: &UserChange, by: &Actor) -> Option<String> {
-        match change {
-            UserChange::Add { token: Some(new), .. } | UserChange::AddToken { token: new, .. } => {
-                let own_expiry = self.tokens.borrow().find(&by.token?, 0).ok()?.expires_at?;
-                let outlasts = new.expires_at.is_none_or(|at| at > own_expiry);
-                outlasts
-                    .then(|| "the new token stays valid after the one that you are using has expired".into())
-            }
-            UserChange::SetRules(_) | UserChange::AddRules(_) => {
-                let is_declared = self.user(name).ok()?.tokens.iter().any(|token| token.is_declared);
-                is_declared.then(|| {
-                    format!("{name} is declared in a file; change it, too, or user apply restores its rules")
-                })
-            }
-            UserChange::Add { token: None, .. } | UserChange::Remove | UserChange::RevokeToken(_) => None,
+    pub fn warnings(&self, name: &str, change: &UserChange, by: &Actor) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let UserChange::Add { token: Some(new), .. } | UserChange::AddToken { token: new, .. } = change
+            && let Some(own_expiry) = self.expiry_of(by)
+            && new.expires_at.is_none_or(|at| at > own_expiry)
+        {
+            warnings.push("the new token stays valid after the one that you are using has expired".into());
         }
+        // This user has no token that would show whether it is declared.
+        if name == meta::ANONYMOUS && matches!(change, UserChange::SetRules(_) | UserChange::Remove) {
+            warnings
+                .push(format!("if a file declares {name}, change it, too, or user apply restores its rules"));
+        }
+        let advice = match change {
+            UserChange::SetRules(_) | UserChange::AddRules(_) => {
+                "change it, too, or user apply restores its rules"
+            }
+            UserChange::AddToken { .. } => "declare the new token there, or user apply may revoke it",
+            UserChange::Add { .. } | UserChange::Remove | UserChange::RevokeToken(_) => return warnings,
+        };
+        if self.user(name).is_ok_and(|user| user.tokens.iter().any(|token| token.is_declared)) {
+            warnings.push(format!("{name} is declared in a file; {advice}"));
+        }
+        warnings
+    }
+
+    /// Returns when the token of a caller expires.
+    fn expiry_of(&self, by: &Actor) -> Option<u64> {
+        self.tokens.borrow().find(&by.token?, 0).ok()?.expires_at
     }
 
     /// Makes the users and the quotas match a declaration, on behalf of `by`. With `dry_run`, nothing changes. Repeated
