@@ -48,7 +48,7 @@ async fn a_full_quota_refuses_only_what_adds_data() {
     let used = large.len() + small.len() + 1001;
     expect_usage(&node, &[used]).await;
 
-    let message = format!("the keys with the prefix \"key/\" use {used} bytes; their quota is 1 bytes");
+    let message = format!("the quota of key/* is full: its keys use {used} B, and the limit is 1 B");
     for write in [put(&new, 0), put(&large, 1001), Write::add(new.clone(), 1)] {
         let error = client.write(write.clone()).await.unwrap_err();
         assert!(error.reason == Reason::QuotaExceeded && error.message.ends_with(&message), "{error}");

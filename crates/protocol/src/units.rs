@@ -82,6 +82,21 @@ pub fn show_size(bytes: u64) -> String {
     show(bytes, [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)].into_iter(), "B")
 }
 
+/// Formats a number of bytes, using the largest unit in which the value is at least 1.
+pub fn rounded_size(bytes: u64) -> String {
+    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
+    if bytes < 1024 {
+        return format!("{bytes} B");
+    }
+    let mut value = bytes as f64 / 1024.0;
+    let mut unit = 0;
+    while value >= 1023.95 && unit + 1 < UNITS.len() {
+        value /= 1024.0;
+        unit += 1;
+    }
+    format!("{value:.1} {}", UNITS[unit])
+}
+
 fn show<'a>(value: u64, mut units: impl Iterator<Item = (&'a str, u64)>, smallest: &'a str) -> String {
     let (unit, factor) =
         units.find(|(_, factor)| value > 0 && value.is_multiple_of(*factor)).unwrap_or((smallest, 1));
@@ -91,6 +106,15 @@ fn show<'a>(value: u64, mut units: impl Iterator<Item = (&'a str, u64)>, smalles
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sizes_are_rounded_to_one_unit() {
+        for (bytes, text) in
+            [(0, "0 B"), (1023, "1023 B"), (1024, "1.0 KiB"), (1_048_575, "1.0 MiB"), (5 << 30, "5.0 GiB")]
+        {
+            assert_eq!(rounded_size(bytes), text);
+        }
+    }
 
     #[test]
     fn durations_are_parsed() {

@@ -60,6 +60,10 @@ impl Quotas {
     pub fn refresh(&self) -> Vec<QuotaUsage> {
         let Some(cluster) = self.view.cluster() else { return Vec::new() };
         let mut table = self.table.lock();
+        if cluster.state.backups.is_closed() {
+            // A restore is adding records, so no sum is complete.
+            *table = Table::default();
+        }
         let usage = table.sum(&self.users.borrow().users().quotas, &cluster.routing);
         self.replicas.set_full_quotas(self.replicas.full_quotas().next(&usage, Instant::now()));
         usage

@@ -126,6 +126,7 @@ fn errors() -> String {
          different one. |\n\
          | `locked` | `UNAVAILABLE` | Set if the call has given up waiting for a key that a transaction has locked. |\n\
          | `outdated_plan` | `CLUSTER_REFUSED` | Set if the cluster has changed since the plan was made. |\n\
+         | `prefix`, `used_bytes`, `limit_bytes` | `QUOTA_EXCEEDED` | The quota that is full. |\n\
          | `size`, `limit` | `TOO_LARGE` | Actual size and its limit, in the unit that the message names. |\n\
          | `index` | `INVALID_ARGUMENT`, `TOO_LARGE` | Position of the invalid operation or key in the batch, starting \
          at 0. |\n\n\

@@ -62,7 +62,7 @@ def test_usage_survives_splits_moves_and_a_failover():
         cluster.nodes[1].kill()
         cluster.cli("put", "a/200", "value")
         expect_usage(cluster, [(1010, "full")])
-        assert '"a/"' in cluster.ctl("status").stdout
+        assert "quota of a/* is full" in cluster.ctl("status").stdout
 
 
 def test_a_restore_keeps_revocations_and_quotas(scratch):
@@ -88,7 +88,7 @@ def test_a_restore_keeps_revocations_and_quotas(scratch):
         new.cli("--token-file", token, "get", "a/1", ok=(2,))
         new.cli("--token-file", replacement, "get", "a/1")
         expect_usage(new, [(8, "full")])
-        assert "quota is 5 bytes" in new.cli("put", "a/2", "value", ok=(4,)).stderr
+        assert "the limit is 5 B" in new.cli("put", "a/2", "value", ok=(4,)).stderr
         poll("the cluster is healthy", lambda: new.ctl("cluster", "health", ok=None).returncode == 0, WAIT_MAX)
 
 

@@ -147,6 +147,9 @@ fn check_quota_prefix(prefix: &str) -> Result<(), String> {
             prefix.len()
         ));
     }
+    if rushkv_protocol::token::mask(prefix) != prefix {
+        return Err("the prefix of the quota contains a token; use the start of keys, such as app/".into());
+    }
     match prefix.contains(|letter: char| letter.is_control() || letter == '*') {
         true => Err(format!(
             "the prefix {prefix:?} contains '*' or a control character; use the start of keys, such as app/"
@@ -322,5 +325,11 @@ mod tests {
         {
             assert!(check_bounds(&command).is_err(), "{command:.200?}");
         }
+    }
+
+    #[test]
+    fn a_pasted_token_is_no_prefix() {
+        let token = rushkv_protocol::token::Token::generate().unwrap();
+        assert!(!check_quota_prefix(token.expose()).unwrap_err().contains(token.expose()));
     }
 }

@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use chrono::{DateTime, SecondsFormat, Utc};
 use rushkv_protocol::units;
+pub use rushkv_protocol::units::rounded_size as size;
 use serde_json::{Map, Value};
 
 /// Escapes control characters and invalid UTF-8, so that a key can't move the cursor or break a line.
@@ -36,21 +37,6 @@ pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
         Ok(text) => object.insert(name.into(), text.into()),
         Err(_) => object.insert(format!("{name}_base64"), STANDARD.encode(bytes).into()),
     };
-}
-
-/// Formats a number of bytes, using the largest unit in which the value is at least 1.
-pub fn size(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
-    if bytes < 1024 {
-        return format!("{bytes} B");
-    }
-    let mut value = bytes as f64 / 1024.0;
-    let mut unit = 0;
-    while value >= 1023.95 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    format!("{value:.1} {}", UNITS[unit])
 }
 
 /// Parses a duration that may be 0.
@@ -133,15 +119,6 @@ mod tests {
     fn control_characters_and_invalid_utf8_are_escaped() {
         assert_eq!(escape("clé\\".as_bytes()), "clé\\\\");
         assert_eq!(escape(b"a\nb\tc\x1b[2J\xff\x00"), "a\\nb\\tc\\u{1b}[2J\\xff\\u{0}");
-    }
-
-    #[test]
-    fn sizes_are_formatted_with_one_unit() {
-        for (bytes, text) in
-            [(0, "0 B"), (1023, "1023 B"), (1024, "1.0 KiB"), (1_048_575, "1.0 MiB"), (5 << 30, "5.0 GiB")]
-        {
-            assert_eq!(size(bytes), text);
-        }
     }
 
     #[test]

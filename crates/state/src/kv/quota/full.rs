@@ -6,6 +6,7 @@ use std::time::Duration;
 use rushkv_protocol::error::{Error, Reason, Result};
 use rushkv_protocol::proto::v1::QuotaUsage;
 use rushkv_protocol::txn::effect::Growth;
+use rushkv_protocol::units::rounded_size;
 use rushkv_raft::{Keyspace, StateError};
 use tokio::time::Instant;
 
@@ -19,8 +20,9 @@ const ESTIMATE_ERROR_BYTES: usize = 64;
 /// This long after a prefix has become full, all leaders know of it, and have reported their last writes.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
 
-/// Room for counters that gain digits.
+/// Room for counters that gain digits: this much, and an eighth of the usage.
 const TOLERATED_GROWTH_BYTES: u64 = 64 * 1024;
+const TOLERATED_GROWTH_DIVISOR: u64 = 8;
 
 /// The quotas whose usage has reached their limit.
 #[derive(Debug, Default)]
@@ -29,7 +31,7 @@ pub struct FullQuotas {
     quotas: Vec<Full>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Full {
     usage: QuotaUsage,
     /// Since when the prefix has been full and completely counted.
@@ -41,13 +43,15 @@ struct Full {
 impl Full {
     /// Unlike a transaction, a write is checked before its turn. A transaction in between may delete the record and spend its
     /// space, so that the write adds data after all. Without this check, a client could repeat that for ever.
-    fn has_grown(&self) -> bool {
-        self.usage.used_bytes.saturating_sub(self.settled_bytes) > TOLERATED_GROWTH_BYTES
+    fn excess_growth(&self) -> u64 {
+        let tolerated = TOLERATED_GROWTH_BYTES + self.settled_bytes / TOLERATED_GROWTH_DIVISOR;
+        self.usage.used_bytes.saturating_sub(self.settled_bytes).saturating_sub(tolerated)
     }
 }
 
 fn describe(QuotaUsage { prefix, used_bytes, limit_bytes, .. }: &QuotaUsage) -> String {
-    format!("the keys with the prefix {prefix:?} use {used_bytes} bytes; their quota is {limit_bytes} bytes")
+    let (used, limit) = (rounded_size(*used_bytes), rounded_size(*limit_bytes));
+    format!("the quota of {prefix}* is full: its keys use {used}, and the limit is {limit}")
 }
 
 impl FullQuotas {
@@ -56,14 +60,18 @@ impl FullQuotas {
     pub fn next(&self, all: &[QuotaUsage], now: Instant) -> FullQuotas {
         let follow = |usage: &QuotaUsage| {
             let before = self.prefixes.binary_search(&usage.prefix).ok().map(|at| &self.quotas[at]);
+            let before = before.filter(|before| before.usage.limit_bytes == usage.limit_bytes);
+            if usage.used_bytes < usage.limit_bytes {
+                // A recount, for example after a split, frees nothing.
+                return before.filter(|_| !usage.is_complete).cloned();
+            }
             let before = before.filter(|before| before.usage.is_complete && usage.is_complete);
             let since = before.map_or(now, |before| before.since);
             let settled = before.filter(|_| now >= since + SETTLING_TIME);
             let settled_bytes = settled.map_or(usage.used_bytes, |before| before.settled_bytes);
-            Full { usage: usage.clone(), since, settled_bytes }
+            Some(Full { usage: usage.clone(), since, settled_bytes })
         };
-        let quotas: Vec<Full> =
-            all.iter().filter(|usage| usage.used_bytes >= usage.limit_bytes).map(follow).collect();
+        let quotas: Vec<Full> = all.iter().filter_map(follow).collect();
         FullQuotas { prefixes: quotas.iter().map(|full| full.usage.prefix.clone()).collect(), quotas }
     }
 
@@ -85,8 +93,13 @@ impl FullQuotas {
             Action::Add { .. } => 0,
             Action::Delete | Action::Touch { .. } | Action::Persist => return Ok(Ok(())),
         };
-        if let Some(at) = matches(&self.prefixes, &write.key).find(|at| self.quotas[*at].has_grown()) {
-            return Ok(Err(self.error(at)));
+        if let Some(at) = matches(&self.prefixes, &write.key).find(|at| self.quotas[*at].excess_growth() > 0)
+        {
+            let mut error = self.error(at);
+            let excess = rounded_size(self.quotas[at].excess_growth());
+            error.message +=
+                &format!("; it has kept growing, so even overwrites fail until {excess} are freed");
+            return Ok(Err(error));
         }
         // Don't let a small write cause a large read.
         let fits = value_bytes(keyspace, &write.key) > new_bytes + ESTIMATE_ERROR_BYTES
@@ -132,7 +145,20 @@ mod tests {
             let usage =
                 QuotaUsage { prefix: "a/".into(), limit_bytes: 1, used_bytes: mebibytes << 20, is_complete };
             quotas = quotas.next(&[usage], start + Duration::from_secs(seconds));
-            assert_eq!(quotas.quotas[0].has_grown(), has_grown, "after {seconds} s");
+            assert_eq!(quotas.quotas[0].excess_growth() > 0, has_grown, "after {seconds} s");
         }
+    }
+
+    #[test]
+    fn only_a_complete_count_or_another_limit_ends_a_full_quota() {
+        let usage = |limit_bytes, used_bytes, is_complete| {
+            [QuotaUsage { prefix: "a/".into(), limit_bytes, used_bytes, is_complete }]
+        };
+        let full = FullQuotas::default().next(&usage(10, 99, true), Instant::now());
+        let is_full = |usage: [QuotaUsage; 1]| full.next(&usage, Instant::now()).quotas.len() == 1;
+        assert_eq!(
+            [usage(10, 0, false), usage(10, 0, true), usage(20, 0, false)].map(is_full),
+            [true, false, false]
+        );
     }
 }
