@@ -477,8 +477,11 @@ pub enum User {
         /// Keep the current rules, and add these
         #[arg(long)]
         add: bool,
+        /// Take away all rules, but keep the tokens; prints the command that undoes this
+        #[arg(long, conflicts_with_all = ["add", "rules"])]
+        none: bool,
         /// What the user may do: 'read,write app/*', monitor, admin, ...
-        #[arg(value_name = "RULE", required = true)]
+        #[arg(value_name = "RULE", required_unless_present = "none")]
         rules: Vec<OsString>,
     },
     /// Create a new token for a user, and expire the old ones after a grace period

@@ -89,11 +89,7 @@ pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
     let describe = |problem: &v1::Problem| {
         format!("{} ({}): {}; {}", problem.reason, health::severity(problem), problem.message, problem.fix)
     };
-    let wrapped: Vec<String> = problems.iter().flat_map(|problem| wrap(&describe(problem))).collect();
-    lines.extend(wrapped.iter().take(PROBLEM_LINES_MAX).cloned());
-    lines.extend(
-        (wrapped.len() > PROBLEM_LINES_MAX).then(|| "rushkvctl cluster health shows all problems".into()),
-    );
+    lines.extend(fitting_items(problems.iter().map(describe)));
     for line in lines {
         // Mark the cut, because the rest of an address can look like a complete one.
         match line.chars().count() > COLUMNS_MAX {
@@ -130,6 +126,22 @@ fn row(node: &v1::Node) -> Vec<Cell> {
         .collect()
 }
 
+/// Returns the lines of as many problems as fit. Only the first one can be cut, because the fix is at the end of each.
+fn fitting_items(problems: impl Iterator<Item = String>) -> Vec<String> {
+    let mut lines = Vec::new();
+    for item in problems.map(|problem| wrap(&problem)) {
+        if lines.len() + item.len() > PROBLEM_LINES_MAX {
+            if lines.is_empty() {
+                lines.extend(item.into_iter().take(PROBLEM_LINES_MAX));
+            }
+            lines.push("rushkvctl cluster health shows all problems".into());
+            break;
+        }
+        lines.extend(item);
+    }
+    lines
+}
+
 /// Breaks a list item into lines that fit on the screen.
 fn wrap(text: &str) -> Vec<String> {
     let mut lines = vec!["-".to_string()];
@@ -157,5 +169,17 @@ fn backup(at: Option<u64>, problems: &[v1::Problem]) -> String {
             "{} old, verified",
             text::rounded(std::time::Duration::from_millis(now.saturating_sub(at)))
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_ends_between_two_problems() {
+        let of_lines = |count| vec!["x".repeat(COLUMNS_MAX - 9); count].join(" ");
+        let shown = |counts: [usize; 2]| fitting_items(counts.map(of_lines).into_iter()).len();
+        assert_eq!([[3, 4], [3, 5], [9, 1]].map(shown), [7, 3 + 1, 7 + 1]);
     }
 }

@@ -1,5 +1,6 @@
 //! Implements `rushkvctl top`.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,8 +19,8 @@ pub const HELP: &str = "Examples:
   rushkvctl top -o json | jq '.keys[0]'
 
 On a terminal, the tables are drawn again every 2 s. Rates are means over the last 10 s.
-Those of keys and partitions are estimated from one call in 32.
-A key that you may not read is shown as (hidden).
+Those of keys and partitions are estimated from one call in 32. A call counts for the node that received it.
+A key that you may not read is shown as (hidden); the rule 'read *' shows all.
 
 A call is slow from 100 ms on, and is listed for up to 5 minutes. Its milliseconds went into:
   QUEUE   waiting for a processor, for memory or for the user's turn, and the way to the leader
@@ -37,6 +38,9 @@ const DEFAULT_SIZE: (usize, usize) = (160, 40);
 
 /// The title, the headers, the gaps, a warning and the cursor.
 const FIXED_LINES: usize = 13;
+
+/// Smaller differences between the fsyncs of two nodes mean nothing.
+const FSYNC_NOISE_MS: u64 = 20;
 
 /// A key keeps this many characters, even if its row then wraps.
 const KEY_CHARS_MIN: usize = 9;
@@ -86,14 +90,16 @@ type Row = Vec<(Column, Cell)>;
 fn print(mut top: v1::TopResponse, rows_max: Option<usize>, printer: &mut Printer) -> Result<(), Fault> {
     let format = printer.format();
     let (width, height) = printer.screen_size().unwrap_or(DEFAULT_SIZE);
-    // In a large cluster, the rows that fit have to include the slow disk.
-    top.nodes.sort_by(|one, other| other.fsync_ms.unwrap_or(0.0).total_cmp(&one.fsync_ms.unwrap_or(0.0)));
+    // In a large cluster, the rows that fit have to include the slow disk. Healthy ones keep their places.
+    top.nodes.sort_by_key(|node| Reverse(node.fsync_ms.unwrap_or(0.0) as u64 / FSYNC_NOISE_MS));
+    let shows_errors = format != Format::Table || top.slow_calls.iter().any(|call| !call.error.is_empty());
+    let slow_calls = top.slow_calls.iter().map(|row| slow_call(row, format, shows_errors));
     let lists: [(&str, &str, Vec<Row>); 5] = [
         ("users", "no calls", top.users.iter().map(user).collect()),
         ("keys", "no hot keys", top.keys.iter().map(|row| key(row, format)).collect()),
         ("partitions", "no busy partitions", top.partitions.iter().map(partition).collect()),
         ("nodes", "no nodes", top.nodes.iter().map(node).collect()),
-        ("slow_calls", "no slow calls", top.slow_calls.iter().map(|row| slow_call(row, format)).collect()),
+        ("slow_calls", "no slow calls", slow_calls.collect()),
     ];
     let lines = |rows_max: usize| lists.iter().map(|(.., rows)| rows.len().min(rows_max)).sum::<usize>();
     let fitting = (1..height).rfind(|rows_max| FIXED_LINES + lines(*rows_max) <= height).unwrap_or(1);
@@ -210,7 +216,7 @@ fn node(row: &v1::NodeLoad) -> Row {
     ]
 }
 
-fn slow_call(call: &v1::SlowCall, format: Format) -> Row {
+fn slow_call(call: &v1::SlowCall, format: Format, shows_errors: bool) -> Row {
     let ms = |ms: u32| Cell::Number(ms.into());
     let age = Duration::from_millis(text::unix_ms().saturating_sub(call.at_unix_ms));
     let at = if format == Format::Table { text::rounded(age) } else { text::time(call.at_unix_ms) };
@@ -227,6 +233,8 @@ fn slow_call(call: &v1::SlowCall, format: Format) -> Row {
         (column("ERROR", "error"), Cell::name(&call.error)),
         (column("KEY", "key"), call.partition.map_or(Cell::Missing, |_| key_cell(call.key.as_ref(), format))),
     ];
+    // The key needs the room.
+    row.retain(|(column, _)| shows_errors || column.name != "error");
     if format != Format::Table {
         row.push((
             column("PARTITION", "partition"),

@@ -48,11 +48,17 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
             let changed = client.add_user(request).await?;
             print_token(&token, &changed, printer)
         }
-        User::Allow { name, add, rules: texts } => {
+        User::Allow { name, add, none, rules: texts } => {
+            let before = if none { rule_texts(&find(&name, client).await?) } else { Vec::new() };
             let request = v1::SetRulesRequest { user: name.clone(), rules: rules(texts), add };
             let changed = client.set_rules(request).await?;
             report(&changed.outdated_nodes, printer);
             warn(&changed.warnings, printer);
+            if !before.is_empty() {
+                let words =
+                    Vec::from_iter(before.iter().map(|rule| format!("'{}'", rule.replace('\'', "'\\''"))));
+                printer.message(&format!("to undo this: rushkvctl user allow {name} {}", words.join(" ")));
+            }
             print(printer, &format!("the rules of {name} are changed"), json!({ "user": name }))
         }
         User::Rotate { name, grace, keep, expires_in } => {
@@ -64,6 +70,12 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
             let others_ttl_ms = (!keep).then_some(milliseconds(grace));
             let request = v1::AddTokenRequest { user: name, token: Some(new_token), others_ttl_ms };
             let changed = client.add_token(request).await?;
+            if printer.is_interactive() && !keep && !grace.is_zero() {
+                let grace = text::rounded(grace);
+                printer.message(&format!(
+                    "The other tokens stay valid for up to {grace}; user revoke ends one now."
+                ));
+            }
             print_token(&token, &changed, printer)
         }
         User::Revoke { name, token } => {
@@ -81,14 +93,14 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
     }
 }
 
+async fn find(name: &str, client: &Client) -> Result<v1::User, Error> {
+    let user = client.users().await?.into_iter().find(|user| user.name == name);
+    user.ok_or_else(|| Error::new(Reason::NotFound, format!("the cluster has no user \"{}\"", excerpt(name))))
+}
+
 /// Returns the lifetime of the user's newest token, so that a routine rotation does not make a temporary user permanent.
 async fn inherited_lifetime(name: &str, client: &Client, printer: &mut Printer) -> Result<Lifetime, Fault> {
-    let users = client.users().await?;
-    let Some(user) = users.iter().find(|user| user.name == name) else {
-        return Err(
-            Error::new(Reason::NotFound, format!("the cluster has no user \"{}\"", excerpt(name))).into()
-        );
-    };
+    let user = find(name, client).await?;
     let Some(newest) = user.tokens.last() else {
         printer.message(&format!(
             "{name} has no token whose lifetime could be kept, so the new one does not expire"
@@ -309,6 +321,9 @@ mod tests {
         assert_eq!(ok(&fake, &["user", "list"]).await, "anonymous\tread *; monitor\t\t\t\n");
         ok(&fake, &["user", "allow", "anonymous", "--add", "write tmp/*", "monitor"]).await;
         assert_eq!(ok(&fake, &["user", "list"]).await, "anonymous\tread *; monitor; write tmp/*\t\t\t\n");
+        let undo = "to undo this: rushkvctl user allow anonymous 'read *' 'monitor' 'write tmp/*'\n";
+        assert_eq!(ctl(&fake, &["user", "allow", "anonymous", "--none"]).await.err, undo);
+        assert_eq!(ok(&fake, &["user", "list"]).await, "anonymous\t\t\t\t\n");
         let removed = ok(&fake, &["user", "remove", "anonymous", "-o", "json"]).await;
         assert_eq!(removed, "{\"removed\":true,\"user\":\"anonymous\"}\n");
         let missing = ctl(&fake, &["user", "remove", "anonymous"]).await;
@@ -355,6 +370,7 @@ mod tests {
             &["user", "add", "app", "--allow", "read *", "--no-token", "--expires-in", "1d"],
             &["user", "rotate", "app", "--keep", "--grace", "1d"],
             &["user", "allow", "app"],
+            &["user", "allow", "app", "--none", "admin"],
         ] {
             assert_eq!(ctl(&fake, words).await.exit, 2, "{words:?}");
         }
