@@ -36,7 +36,8 @@ type Config struct {
 	Timeout time.Duration
 }
 
-// Format prints the settings without the token, so that you can log them.
+// Format prints the settings without the token, so that you can log them. Package fmt does not call it for an unexported field
+// of another struct, so keep a pointer there, or use TokenFile.
 func (c Config) Format(f fmt.State, _ rune) {
 	if c.Token != "" {
 		c.Token = "***"

@@ -99,6 +99,8 @@ impl Credential {
                 current.header = header;
                 current.is_replacement = true;
                 may_pass = true;
+                error.message =
+                    format!("the token has ended; continuing with the new one in {}", file.display());
             }
             Err(why) => error.message += &format!("; {why}"),
         }

@@ -516,7 +516,7 @@ impl Body for ResponseBody {
             Poll::Pending => {
                 let Some(stopped) = &mut self.stopped else { return Poll::Pending };
                 ready!(stopped.as_mut().poll(cx));
-                self.fail(&Error::new(Reason::ShuttingDown, "the node is stopping"))
+                self.fail(&Error::new(Reason::ShuttingDown, "the node is stopping, or has a new secret"))
             }
         }
     }

@@ -343,7 +343,8 @@ impl<C: Calls> Worker<C> {
         // The user may have lost rights since the stream was opened.
         let mut is_open = self.origin.caller.refresh();
         if self.is_stopping {
-            is_open = is_open.and(Err(Error::new(Reason::ShuttingDown, "the node is stopping")));
+            is_open = is_open
+                .and(Err(Error::new(Reason::ShuttingDown, "the node is stopping, or has a new secret")));
         }
         let Started { bytes, call } = self.calls.start(request, received, &self.origin, is_open);
         self.count_buffers(bytes);

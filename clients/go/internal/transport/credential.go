@@ -109,6 +109,7 @@ func (c *Credential) review(failure Error) *Error {
 		c.isReplacement.Store(true)
 		c.token.Store(&token)
 		mayPass = true
+		failure.Message = "the token has ended; continuing with the new one in " + c.file
 	}
 	if mayPass {
 		c.patientUntil = time.Now().Add(tokenPatience)
