@@ -1,4 +1,4 @@
-//! Scans all partitions. Each node merges the records in its partitions into one page. The node that received the
+//! Scans all partitions, or for a range within one tag only that of the tag. Each node merges the records in its partitions into one page. The node that received the
 //! request then merges the pages from all nodes by key.
 //!
 //! If any of the pages are incomplete, the merged page ends where the first incomplete page ends, because records after
@@ -28,8 +28,8 @@ use crate::meta::Generations;
 use crate::peer::{PeerRequest, Peers};
 use crate::replicas::{Cluster, ClusterView, Replicas};
 use crate::request::{Consistency, ScanPage, ScanQuery};
-use crate::transport;
 use crate::types::PartitionId;
+use crate::{placement, transport};
 
 /// Pause between attempts while a partition has no leader.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -75,7 +75,10 @@ impl Scans {
             let turn = turn.map_err(|error| previous.clone().unwrap_or(error))?;
             let cluster = self.view.require_cluster()?;
             let mut generations = cluster.state.generations();
-            generations.retain(|partition, _| !query.skip.contains(partition));
+            let only = only_hash(&query).map(|hash| cluster.routing.partition_of(hash));
+            generations.retain(|partition, _| {
+                !query.skip.contains(partition) && only.is_none_or(|only| only == *partition)
+            });
             match self.scan_all(&cluster, generations, &query, call).await {
                 Err(error)
                     if (is_worth_repeating(&error) || error.reason == Reason::Moved)
@@ -201,16 +204,16 @@ pub(super) fn failed_partitions(partitions: &Generations, error: &Error) -> Vec<
     }
 }
 
+/// Returns the hash of all keys that a scan can find, if they have the same tag.
+fn only_hash(query: &ScanQuery) -> Option<u64> {
+    let keys = Keys { start: query.start.clone()?, end: query.end.clone()? };
+    keys.tag().map(|_| placement::hash(&keys.start))
+}
+
 /// Returns how many records to request from a node that has this fraction of the partitions: their expected number, and two
 /// standard deviations more. That is enough in about 98 of 100 cases.
 fn share_of_limit(query: &ScanQuery, fraction: f64) -> usize {
     let limit = query.limit.min(SCAN_MESSAGE_RECORDS);
-    let keys =
-        Keys { start: query.start.clone().unwrap_or_default(), end: query.end.clone().unwrap_or_default() };
-    if keys.tag().is_some() {
-        // All records are in the same partition.
-        return limit;
-    }
     let expected = limit as f64 * fraction;
     let deviation = (expected * (1.0 - fraction)).sqrt();
     // The record after the node's last one in the merged page shows that none is missing.
@@ -312,8 +315,14 @@ mod tests {
         assert_eq!([1, 2, 10, 100].map(|limit| share_of_limit(&query(limit), 0.25)), [1, 2, 7, 35]);
         assert_eq!(share_of_limit(&query(usize::MAX), 0.5), 545);
         assert_eq!(share_of_limit(&query(100), 1.0), 100);
-        let tagged = ScanQuery { start: Some("{a}/".into()), end: Some("{a}0".into()), ..query(100) };
-        assert_eq!(share_of_limit(&tagged, 0.25), 100);
+    }
+
+    #[test]
+    fn only_a_range_within_a_tag_has_one_hash() {
+        let until =
+            |end: &'static str| ScanQuery { start: Some("{a}/".into()), end: Some(end.into()), ..query(1) };
+        assert_eq!(only_hash(&until("{a}0")), Some(placement::hash(b"{a}/key")));
+        assert_eq!([until("{b}"), until(""), query(1)].each_ref().map(only_hash), [None; 3]);
     }
 
     #[test]
