@@ -44,7 +44,7 @@ use crate::proto::v1::{Bootstrap, DescribeResponse, Fence, JoinIntent};
 use crate::replicas::disk_space::Disk;
 use crate::replicas::identity::Identity;
 use crate::replicas::{
-    ClusterView, Foundation, Local, Replicas, checkpoints, reconnection, refused, witness,
+    ClusterView, Foundation, Local, Replicas, checkpoints, old_values, reconnection, refused, witness,
 };
 use crate::request::Deadline;
 use crate::router::serve::{NodeHandler, PeerService};
@@ -263,6 +263,7 @@ impl Node {
         tasks.spawn(run_checks(Arc::downgrade(&node), gauges));
         tasks.spawn(checkpoints::run_checkpoints(Arc::downgrade(&node.replicas), checkpoint_seconds));
         tasks.spawn(checkpoints::run_sweeps(Arc::downgrade(&node.replicas)));
+        tasks.spawn(old_values::run(Arc::downgrade(&node.replicas)));
         tasks.spawn(compaction::run(Arc::downgrade(&node.compaction), compaction_seconds));
         tasks.spawn(checkpoints::watch_log(Arc::downgrade(&node.replicas), node.replicas.wal.clone()));
         Ok(node)

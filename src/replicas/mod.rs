@@ -15,6 +15,7 @@ pub mod identity;
 mod import;
 pub mod local_member;
 pub mod memory;
+pub mod old_values;
 pub mod problem;
 pub mod quotas;
 pub mod reconnection;
@@ -171,6 +172,7 @@ pub struct Replicas {
     readers: raft::Readers,
     /// Set if a transaction had to step over the tombstones that only a checkpoint removes.
     wants_checkpoint: AtomicBool,
+    slow_pages: old_values::SlowPages,
     pub(crate) copy_rate: CopyRate,
     pub(crate) scrub_requests: ScrubRequests,
 }
@@ -190,6 +192,7 @@ impl Replicas {
             work: WorkBudget::new(memory.work_bytes),
             readers: raft::Readers::default(),
             wants_checkpoint: AtomicBool::new(false),
+            slow_pages: old_values::SlowPages::default(),
             feed_memory: kv::feed::FeedMemory::new(memory.feed_bytes),
             memory,
             wal,

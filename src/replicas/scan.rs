@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use futures_util::future::try_join_all;
+use tokio::time::Instant;
 
 use super::requests::with_partition;
 use super::txn::Cleared;
@@ -57,7 +58,10 @@ impl Replicas {
                 let query = query.clone();
                 move || scan_page(&sources, &query)
             };
-            let (partition, error) = match call.waits.during(Wait::Disk, permit.run(read)).await? {
+            let started = Instant::now();
+            let page = call.waits.during(Wait::Disk, permit.run(read)).await?;
+            self.slow_pages.note_page(page.as_ref().map_or(0, |page| page.records.len()), started.elapsed());
+            let (partition, error) = match page {
                 Err((_, kv::StateError::Storage(storage::Error::ViewExpired { .. }))) => continue,
                 Err((partition, error)) => (partition, self.read_error(partition, &error)),
                 // Check the ranges after the read, because a partition may delete the records of keys that it no longer holds.

@@ -1,5 +1,6 @@
-//! Tests short scans on three nodes, which ask each leader only for its share of the limit.
+//! Tests that scans cost what they return: each leader is asked only for its share of the limit, and old values are dropped.
 
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -74,4 +75,36 @@ async fn more_scans_than_a_node_collects_at_a_time_wait_for_their_turn() {
     join_all(scans).await;
     drop(kv);
     join_all(nodes.into_iter().map(TestNode::stop)).await;
+}
+
+fn count_tables(path: &Path) -> usize {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| count_tables(&entry.path())).sum(),
+        Err(_) => path.parent().is_some_and(|dir| dir.ends_with("tables")).into(),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scan_of_overwritten_keys_causes_a_flush() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path(), Kind::Fjall).await;
+    for _ in 0..45 {
+        fill(&node.node, (0..100).map(|number| format!("status/{number}"))).await;
+    }
+    let (before, until) = (count_tables(dir.path()), deadline());
+    while count_tables(dir.path()) == before {
+        let (consistency, skip) = (Consistency::Linearizable, [].into());
+        let query = ScanQuery {
+            start: None,
+            end: None,
+            reverse: false,
+            limit: 100,
+            keys_only: true,
+            consistency,
+            skip,
+        };
+        node.node.router.scans.scan(query, &Call::internal(until)).await.unwrap();
+        assert!(Instant::now() < until, "the memtables still have all old values");
+    }
+    node.stop().await;
 }

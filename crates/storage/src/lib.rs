@@ -387,8 +387,8 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Gets rid of the overwritten values in memory that scans of a [keyspace] step over, if there may be many. Call this
-    /// after a slow scan. It can block on the disk.
+    /// Gets rid of the overwritten values in memory that scans of a [keyspace] step over, if there may be many. The empty
+    /// prefix stands for all keyspaces. Call this after a slow scan. It can block on the disk.
     fn drop_old_values(&self, _prefix: &[u8]) -> Result<()> {
         Ok(())
     }

@@ -86,7 +86,7 @@ const LOAD_BYTES: u64 = 3 << 20;
 /// it reuses their ids. So an old deletion could override a new keyspace.
 const SEQUENCE_GAP: u64 = 1 << 16;
 
-/// A slow scan flushes only a memtable with this many entries. Otherwise, clients could cause a flush for each write.
+/// A slow scan flushes only if the memtables have this many entries. Otherwise, clients could cause a flush for each write.
 const EARLY_FLUSH_ENTRIES_MIN: usize = 4096;
 
 /// Maximum number of tables and blob files that stay open.
@@ -492,7 +492,9 @@ impl Engine for Fjall {
     fn drop_old_values(&self, prefix: &[u8]) -> Result<()> {
         let db = self.handle.get()?;
         // A memtable has every write, and a table only the last one to each key.
-        if db.trees().of(prefix).lsm.memtable_entries() >= EARLY_FLUSH_ENTRIES_MIN {
+        let entries =
+            |(own, tree): (&Bytes, &Arc<Tree>)| own.starts_with(prefix).then(|| tree.lsm.memtable_entries());
+        if db.trees().0.iter().filter_map(entries).sum::<usize>() >= EARLY_FLUSH_ENTRIES_MIN {
             db.flush()?;
         }
         Ok(())

@@ -1,0 +1,45 @@
+//! Keeps scans of often overwritten keys fast. A memtable of fjall has every write, and a scan steps over all of them. That
+//! shows only in its time, so a slow page asks for a flush.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use super::Replicas;
+use crate::runtime;
+
+/// A page is slow if it takes this long, and [`TIME_PER_RECORD`] more for each of its records.
+const TIME_PER_PAGE: Duration = Duration::from_millis(1);
+const TIME_PER_RECORD: Duration = Duration::from_micros(10);
+
+/// Pages are also slow on a busy node, and each flush adds a small table to each replica.
+const PAUSE: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SlowPages(Arc<Notify>);
+
+impl SlowPages {
+    pub(super) fn note_page(&self, records: usize, took: Duration) {
+        if took >= TIME_PER_PAGE + TIME_PER_RECORD * records as u32 {
+            self.0.notify_one();
+        }
+    }
+}
+
+/// Drops the overwritten values of all replicas after a slow page. No call waits for that.
+pub(crate) async fn run(replicas: Weak<Replicas>) {
+    let Some(SlowPages(slow_pages)) = replicas.upgrade().map(|replicas| replicas.slow_pages.clone()) else {
+        return;
+    };
+    loop {
+        slow_pages.notified().await;
+        let Some(engine) = replicas.upgrade().map(|replicas| replicas.store.engine().clone()) else { return };
+        // The next write or checkpoint reports a failure of the engine.
+        if let Err(error) = runtime::try_blocking(move || engine.drop_old_values(&[])).await {
+            tracing::debug!(error, "failed to drop overwritten values");
+        }
+        sleep(PAUSE).await;
+    }
+}
