@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rushkv_protocol::safe_retries::is_late_for_lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -84,7 +85,9 @@ impl Leaders {
                 done => return done.map_err(|error| with_cause(error, previous)),
             };
             self.update_leader_hint(group, target.ok(), &error);
-            if Instant::now() + PAUSE >= call.deadline || self.calls.is_closed() {
+            let time_left = call.deadline - Instant::now();
+            let is_late = time_left <= PAUSE || (kind == Kind::Write && is_late_for_lock(&error, time_left));
+            if is_late || self.calls.is_closed() {
                 return Err(error);
             }
             previous = Some(error);

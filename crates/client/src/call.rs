@@ -18,6 +18,7 @@ use rushkv_protocol::error::{Error, Reason, Result, UNREACHED};
 use rushkv_protocol::rpc;
 pub(super) use rushkv_protocol::rpc::Kind;
 use rushkv_protocol::rpc::{Failed, GatedChannel, Leader, Limit};
+use rushkv_protocol::safe_retries::is_late_for_lock;
 pub(super) use rushkv_protocol::safe_retries::may_retry;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
@@ -192,7 +193,9 @@ impl Caller<'_> {
             if is_retried || may_succeed_elsewhere(&failed.error) {
                 pool.switch_from(&endpoint);
             }
-            if !is_retried {
+            if !is_retried
+                || (kind == Kind::Write && is_late_for_lock(&failed.error, deadline - Instant::now()))
+            {
                 return Err(rounds.most_informative(failed));
             }
             rounds.record_failure(endpoint, failed);

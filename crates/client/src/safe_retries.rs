@@ -8,6 +8,7 @@ use rushkv_protocol::partitioning;
 use rushkv_protocol::proto::v1::write_operation::Operation;
 use rushkv_protocol::proto::v1::write_outcome::Outcome as WriteResponse;
 use rushkv_protocol::rpc::GatedChannel;
+use rushkv_protocol::safe_retries::is_late_for_lock;
 pub(crate) use rushkv_protocol::safe_retries::{Next, Progress, RequestIds, Revisions};
 use rushkv_protocol::write::{Attempt, Outcome, Write};
 use tokio::time::{Instant, sleep};
@@ -78,7 +79,9 @@ impl Caller<'_> {
             };
             let (error, next) =
                 progress.fail(self.judge_unreached(error, allowed, until, deadline), revisions);
-            if !pause(next, &mut backoff, deadline).await {
+            if is_late_for_lock(&error, deadline - Instant::now())
+                || !pause(next, &mut backoff, deadline).await
+            {
                 return Err(error);
             }
         }

@@ -7,16 +7,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::error::{Error, Reason, Result, UNREACHED};
+use crate::error::{Error, LOCKED, Reason, Result, UNREACHED};
 use crate::hex;
 use crate::proto::v1;
 use crate::rpc::{Kind, KnownRevision};
 
 /// Number of rejected attempts that are repeated without a pause.
 const REFUSALS_MAX: u32 = 3;
+
+/// A refusal can take half of this time to pass the margins of all nodes on its way.
+const LOCK_RETRY_TIME_MIN: Duration = Duration::from_millis(500);
 
 /// Creates request ids, which consist of a random number for each client and a counter.
 #[derive(Debug)]
@@ -171,6 +175,12 @@ impl Progress {
         let next = if may_repeat { Next::AfterPause } else { Next::Never };
         (self.unknown.clone().unwrap_or(error), next)
     }
+}
+
+/// Returns whether a write that has given up on a lock lacks the time to wait for it again. The next refusal could arrive after
+/// the deadline, and the outcome would be unknown, although nothing has failed.
+pub fn is_late_for_lock(error: &Error, time_left: Duration) -> bool {
+    error.metadata.contains_key(LOCKED) && time_left < LOCK_RETRY_TIME_MIN
 }
 
 /// Returns whether a failed call can safely be retried, and may then succeed.

@@ -3,6 +3,7 @@ package transport
 import (
 	"context"
 	"crypto/rand"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -86,6 +87,10 @@ func (w *Write) Send(ctx context.Context) (*v1.PipelineResponse, *Error) {
 			w.isOver = true
 			return nil, report
 		case retryElsewhere:
+			// Another wait for the lock could outlast the deadline, and leave the outcome unknown.
+			if _, isLocked := err.Metadata["locked"]; isLocked && !w.IsInDoubt() && time.Until(c.deadline) < minAttempt {
+				return nil, report
+			}
 			c.tryElsewhere(a, err)
 		}
 	}

@@ -94,3 +94,14 @@ async fn a_closure_does_not_run_again_after_an_unknown_outcome() {
     result.await.unwrap();
     assert_eq!((runs, client.get("n").await.unwrap().unwrap().version), (1, 1));
 }
+
+#[tokio::test]
+async fn a_write_does_not_wait_for_a_lock_again_just_before_its_deadline() {
+    use rushkv_protocol::error::{LOCKED, to_status};
+
+    let locked = to_status(&Error::new(Reason::Unavailable, "a key is locked").with(LOCKED, true));
+    let fake = Fake::with(Box::new(move |_, _| Act::Fail(locked.clone()))).await;
+    let client = client(&fake.address).with_timeout(Duration::from_millis(490));
+    assert!(client.add("n", 1).await.is_err());
+    assert!(fake.count("add") <= 1, "{:?}", fake.calls());
+}

@@ -113,6 +113,9 @@ pub struct Row {
 /// The metadata key that is set on an error if no node responded to any attempt.
 pub const UNREACHED: &str = "unreachable";
 
+/// The metadata key that is set on an error if the call has given up waiting for a key that a transaction has locked.
+pub const LOCKED: &str = "locked";
+
 /// The metadata key that is set on an error if the cluster has changed since a plan was made.
 pub const OUTDATED_PLAN: &str = "outdated_plan";
 
