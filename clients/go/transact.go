@@ -2,6 +2,8 @@ package rushkv
 
 import (
 	"context"
+	"maps"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -17,7 +19,7 @@ const (
 
 // Transact runs a function that reads and writes keys as if no other client existed.
 //
-// All its reads see one state. Its writes take effect together when it returns nil. If anything that it has read has
+// All its reads see one state, and its own writes. These take effect together when it returns nil. If anything that it has read has
 // changed by then, it runs again, so it should have no other effects. If it returns an error, nothing is written, and
 // Transact returns that error.
 //
@@ -28,11 +30,13 @@ func (c *Client) Transact(ctx context.Context, body func(tx *Tx) error) error {
 	deadline, _ := ctx.Deadline()
 	pauses := transport.NewBackoff(firstConflictPause, maxConflictPause)
 	for {
-		tx := &Tx{txn: c.Txn(ctx)}
+		started := time.Now()
+		tx := &Tx{txn: c.Txn(ctx), records: map[string]*Record{}}
 		if isFinal, err := tx.finish(body(tx)); isFinal {
 			return err
 		}
-		if pause := pauses.NextBackOff(); time.Until(deadline) < pause || !transport.Sleep(ctx, pause) {
+		// A run that the deadline cuts short could leave its outcome unknown.
+		if pause := pauses.NextBackOff(); time.Until(deadline) < pause+time.Since(started) || !transport.Sleep(ctx, pause) {
 			err := conflict()
 			err.cause = transport.ErrorOf(ctx)
 			return err
@@ -44,8 +48,8 @@ func conflict() *Error {
 	return newError(ErrConditionFailed, transport.PreconditionFailed, "others have changed what the transaction read; nothing was written")
 }
 
-// Tx is one run of the function of [Client.Transact], and is only valid until that returns. Its writes take effect at
-// the end, so read a key before you write it.
+// Tx is one run of the function of [Client.Transact], and is only valid until that returns. A record that the function has
+// written has no revisions and no ETag yet.
 //
 // If a read fails, return its error. The function then runs again if the cause is a conflict.
 type Tx struct {
@@ -53,7 +57,9 @@ type Tx struct {
 	// txn has one condition for each read, and the required ones.
 	txn Txn
 	// required contains the positions of the conditions from Require.
-	required    []int
+	required []int
+	// records has the results of the gets, without the function's writes.
+	records     map[string]*Record
 	writes      []Op
 	hasConflict bool
 	// failure is any other error of a read or of the commit. It stands even if the function ignores it.
@@ -62,36 +68,90 @@ type Tx struct {
 
 // Get returns the record of a key, or [ErrNotFound].
 func (tx *Tx) Get(key string) (Record, error) {
-	found, err := tx.read(Key(key), OpGet(key), func(found []Record) Condition {
-		if len(found) == 0 {
-			return Absent(key)
-		}
-		return HasETag(key, found[0].ETag)
-	})
+	found, err := tx.GetMany(key)
 	switch {
 	case err != nil:
 		return Record{}, err
-	case len(found) == 0:
+	case found[0] == nil:
 		return Record{}, notFound(key)
 	}
-	return found[0], nil
+	return *found[0], nil
+}
+
+// GetMany reads several keys with one call. It returns their records in the same order, with nil for a key that does not
+// exist.
+func (tx *Tx) GetMany(keys ...string) ([]*Record, error) {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	var gets []Op
+	for _, key := range slices.Compact(slices.Sorted(slices.Values(keys))) {
+		if _, isKnown := tx.records[key]; !isKnown {
+			gets = append(gets, OpGet(key))
+		}
+	}
+	for at, result := range tx.read(gets...) {
+		key := gets[at].key
+		if len(result.Records) == 0 {
+			tx.records[key], tx.txn = nil, tx.txn.If(Absent(key))
+		} else {
+			tx.records[key], tx.txn = &result.Records[0], tx.txn.If(HasETag(key, result.Records[0].ETag))
+		}
+	}
+	found := make([]*Record, len(keys))
+	for at, key := range keys {
+		found[at] = tx.withWrites(key, tx.records[key])
+	}
+	if err := tx.err(); err != nil {
+		return nil, err
+	}
+	return found, nil
 }
 
 // Scan returns the first limit records of a range, or all of them if limit is 0. The range must be within one tag, such as
 // Prefix("{jobs}/").
 func (tx *Tx) Scan(keys Keys, limit int) ([]Record, error) {
-	return tx.read(keys, OpScan(keys, WithLimit(limit)), func(found []Record) Condition {
-		if limit > 0 && len(found) == limit {
-			// Keys beyond the limit were not read, so they may change.
-			keys.end = Key(found[limit-1].Key).end
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	asked := limit
+	for _, write := range tx.writes {
+		// Each delete may take away one of the records.
+		if limit > 0 && asked < math.MaxInt32 && write.message.GetDelete() != nil && keys.contains(write.key) {
+			asked++
 		}
-		// Each later write to the tag has a higher revision than any of its records.
-		var newest uint64
-		for _, record := range found {
-			newest = max(newest, record.ModRevision)
+	}
+	results := tx.read(OpScan(keys, WithLimit(asked)))
+	if err := tx.err(); err != nil {
+		return nil, err
+	}
+	stored := results[0].Records
+	if asked > 0 && len(stored) == asked {
+		// Keys beyond the limit were not read, so they may change.
+		keys.end = Key(stored[asked-1].Key).end
+	}
+	// Each later write to the tag has a higher revision than any of its records.
+	var newest uint64
+	byKey := map[string]*Record{}
+	for _, write := range tx.writes {
+		if keys.contains(write.key) {
+			byKey[write.key] = nil
 		}
-		return unchanged(keys, len(found), newest)
-	})
+	}
+	for _, record := range stored {
+		newest = max(newest, record.ModRevision)
+		byKey[record.Key] = &record
+	}
+	tx.txn = tx.txn.If(unchanged(keys, len(stored), newest))
+
+	var found []Record
+	for _, key := range slices.Sorted(maps.Keys(byKey)) {
+		if record := tx.withWrites(key, byKey[key]); record != nil && (limit == 0 || len(found) < limit) {
+			found = append(found, *record)
+		}
+	}
+	if err := tx.err(); err != nil {
+		return nil, err
+	}
+	return found, nil
 }
 
 // Require makes the transaction depend on a condition, such as [Lock.Condition]. If it does not hold, the function does not
@@ -134,27 +194,43 @@ func (tx *Tx) write(op Op) {
 	tx.writes = append(tx.writes, op)
 }
 
-// read also checks the earlier reads, so that the function never sees a state that did not exist.
-func (tx *Tx) read(keys Keys, op Op, conditionFor func([]Record) Condition) ([]Record, error) {
-	tx.mu.Lock()
-	defer tx.mu.Unlock()
+// read returns one result for each operation, or none if the run has failed. It also checks the earlier reads, so that the
+// function never sees a state that did not exist.
+func (tx *Tx) read(ops ...Op) []OpResult {
+	if len(ops) == 0 {
+		return nil
+	}
+	results := tx.send(ops...)
+	if tx.err() == nil && len(results) != len(ops) {
+		tx.failure = newError(ErrUnavailable, transport.Internal, "invalid response: a read has no result")
+	}
+	if tx.err() != nil {
+		return nil
+	}
+	return results
+}
+
+// withWrites returns a copy of a record, as it is after the function's writes so far. The caller may change it.
+func (tx *Tx) withWrites(key string, record *Record) *Record {
 	for _, write := range tx.writes {
-		if tx.failure == nil && keys.contains(write.key) {
-			tx.failure = invalid("the transaction has written %.64q; read it first", write.key)
+		if write.key == key && tx.err() == nil {
+			record, tx.failure = write.effectOn(record)
 		}
 	}
-	switch results := tx.send(op); {
-	case tx.hasConflict:
-		return nil, conflict()
-	case tx.failure != nil:
-		return nil, tx.failure
-	case len(results) == 0:
-		tx.failure = newError(ErrUnavailable, transport.Internal, "invalid response: a read has no result")
-		return nil, tx.failure
-	default:
-		tx.txn = tx.txn.If(conditionFor(results[0].Records))
-		return results[0].Records, nil
+	if record == nil {
+		return nil
 	}
+	copied := *record
+	copied.Value = slices.Clone(record.Value)
+	return &copied
+}
+
+// err returns why the run makes no more calls.
+func (tx *Tx) err() error {
+	if tx.hasConflict {
+		return conflict()
+	}
+	return tx.failure
 }
 
 // send runs operations under all conditions, unless the run has failed. It records why it fails.

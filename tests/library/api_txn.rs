@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use rushkv::budget::Call;
 use rushkv::storage::Kind;
@@ -54,11 +55,31 @@ async fn a_closure_never_sees_a_state_that_did_not_exist() {
             client.txn(Txn::default().then(Write::put("{t}1", "")).then(Write::put("{t}2", ""))).await?;
         }
         assert_eq!(tx.get("{t}2").await?.is_some(), first);
-        tx.put("{t}3", "");
-        tx.get("{t}3").await
+        Ok(first)
     });
-    assert_eq!(seen.await.unwrap_err().reason, Reason::InvalidArgument);
-    assert_eq!(client.get("{t}3").await, Ok(None));
+    assert_eq!(seen.await, Ok(true));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_closure_commits_neither_after_a_cancelled_read_nor_after_its_timeout() {
+    let (_dir, node, client) = start(Kind::Fjall).await;
+    let cancelled = client.transact(|tx| async move {
+        assert!(tx.get("k").now_or_never().is_none());
+        tx.put("k", "");
+        Ok(())
+    });
+    assert!(cancelled.await.unwrap_err().message.contains("was cancelled"));
+
+    let timeout = std::time::Duration::from_millis(20);
+    let hasty = client.with_timeout(timeout);
+    let late = hasty.transact(|tx| async move {
+        tokio::time::sleep(timeout).await;
+        tx.put("k", "");
+        Ok(())
+    });
+    assert_eq!(late.await.unwrap_err().reason, Reason::DeadlineExceeded);
+    assert_eq!(client.get("k").await, Ok(None));
     node.stop().await;
 }
 

@@ -39,9 +39,9 @@ func TestWrongArgumentsAreRejectedAndWriteNothing(t *testing.T) {
 		"the end must be greater":           errOf(kv.Watch(ctx, rushkv.Range("b", "a"))),
 		"the time to live is 0s":            errOf(kv.Lock(ctx, "k", rushkv.WithTTL(0))),
 		"a token can't be sent without TLS": errOf(rushkv.New(rushkv.Config{URL: "db1", Token: "rushkv-token-" + strings.Repeat("0", 64)})),
-		"read it first": kv.Transact(ctx, func(tx *rushkv.Tx) error {
+		"the key is 4098 bytes": kv.Transact(ctx, func(tx *rushkv.Tx) error {
 			tx.Put("k", "")
-			tx.Get("k")
+			tx.Get(strings.Repeat("k", 4098))
 			return nil
 		}),
 	} {

@@ -11,7 +11,7 @@ use rushkv_client::{Client, Transaction};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::call::{Call, Task, panicked};
-use crate::operations::{Op, Range, keys};
+use crate::operations::{Condition, Op, Range, keys};
 use crate::process::{Local, runtime};
 use crate::values;
 
@@ -80,6 +80,19 @@ impl Run {
     fn get(&self, key: Bytes) -> PyResult<Call> {
         let tx = self.transaction()?;
         Ok(Call::new(async move { Ok(tx.get(key).await?.map(values::record)) }))
+    }
+
+    fn get_many(&self, keys: Vec<Bytes>) -> PyResult<Call> {
+        let tx = self.transaction()?;
+        Ok(Call::new(async move {
+            let found = tx.get_many(keys).await?.into_iter();
+            Ok(Vec::from_iter(found.map(|record| record.map(|record| record.value))))
+        }))
+    }
+
+    fn require(&self, condition: Condition) -> PyResult<()> {
+        self.transaction()?.require(condition.0);
+        Ok(())
     }
 
     fn scan(&self, range: Range, limit: u32) -> PyResult<Call> {

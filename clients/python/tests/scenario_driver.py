@@ -21,6 +21,23 @@ client = rushkv.asyncio.connect()
 handles = {}
 
 
+async def run_steps(tx, steps, lock):
+    if lock:
+        tx.require(lock.condition)
+    reads = []
+    for verb, *words in steps:
+        try:
+            if verb == "get":
+                reads.append([value and value.decode() for value in await tx.get_many(words)])
+            elif verb == "scan":
+                reads.append([record.value.decode() for record in await tx.scan(*words, limit=2)])
+            else:
+                getattr(tx, verb)(*words)
+        except rushkv.Error:
+            reads.append([])
+    return reads
+
+
 async def run(request):
     kv, key, handle = client.with_timeout(request["timeout"]), request.get("key"), request.get("handle")
     match request["op"], handles.get(handle):
@@ -47,6 +64,8 @@ async def run(request):
                     return job.key.decode()
 
             return await kv.transact(take)
+        case "transact", lock:
+            return await kv.transact(lambda tx: run_steps(tx, request["steps"], lock))
         case "scan", _:
             handles[handle] = kv.scan(request["prefix"])
             await anext(handles[handle])

@@ -77,6 +77,7 @@ async fn run(client: &Client, request: &Request, handles: &Handles) -> Result<Va
         ("add", _) => return Ok(json!(client.add(key, 1).await?.value)),
         ("transfer", _) => client.transact(|tx| transfer(tx, request)).await?,
         ("take", _) => return Ok(json!(client.transact(|tx| take(tx, request)).await?)),
+        ("transact", lock) => return client.transact(|tx| run_steps(tx, request, lock)).await,
         ("scan", _) => {
             let mut scan = client.scan(ScanOptions::prefix(request.text("prefix")));
             scan.try_next().await?;
@@ -143,6 +144,32 @@ async fn take(tx: Transaction, request: &Request) -> Result<Option<String>> {
     tx.delete(job.key.clone());
     tx.write(Write::add(request.text("key"), 1));
     Ok(Some(text(&job.key)))
+}
+
+async fn run_steps(tx: Transaction, request: &Request, lock: Option<&Handle>) -> Result<Value> {
+    if let Some(Handle::Lock(lock)) = lock {
+        tx.require(lock.condition());
+    }
+    let mut reads = Vec::new();
+    let value_of = |record: Record| text(&record.value);
+    let steps: Vec<Vec<String>> = serde_json::from_value(request.0["steps"].clone()).unwrap_or_default();
+    for step in steps {
+        let key = step[1].clone();
+        match step[0].as_str() {
+            "put" => tx.put(key, step[2].clone()),
+            "delete" => tx.delete(key),
+            "add" => tx.write(Write::add(key, 1)),
+            "get" => {
+                let found = tx.get_many(step[1..].to_vec()).await.unwrap_or_default();
+                reads.push(json!(Vec::from_iter(found.into_iter().map(|record| record.map(value_of)))));
+            }
+            _ => {
+                let found = tx.scan(Keys::prefix(key), 2).await.unwrap_or_default();
+                reads.push(json!(Vec::from_iter(found.into_iter().map(value_of))));
+            }
+        }
+    }
+    Ok(reads.into())
 }
 
 fn text(bytes: &[u8]) -> String {

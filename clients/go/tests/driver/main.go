@@ -27,6 +27,7 @@ type request struct {
 	ID, Handle                int
 	Op, Key, Prefix, From, To string
 	Value                     *string
+	Steps                     [][]string
 	Timeout                   seconds
 	TTL, Wait                 *seconds
 	CancelAfter               *seconds `json:"cancel_after"`
@@ -105,6 +106,16 @@ func (d *driver) run(ctx context.Context, r request) (any, error) {
 		return nil, d.kv.Transact(ctx, func(tx *rushkv.Tx) error { return cmp.Or(change(tx, r.From, -1), change(tx, r.To, 1)) })
 	case "take":
 		return d.take(ctx, r)
+	case "transact":
+		var reads [][]any
+		err := d.kv.Transact(ctx, func(tx *rushkv.Tx) error {
+			if lock, ok := handle.(*rushkv.Lock); ok {
+				tx.Require(lock.Condition())
+			}
+			reads = runSteps(tx, r.Steps)
+			return nil
+		})
+		return reads, err
 	case "scan":
 		next, _ := iter.Pull2(d.kv.Scan(context.Background(), rushkv.Prefix(r.Prefix)))
 		d.handles.Store(r.Handle, pausedScan(next))
@@ -187,6 +198,38 @@ func (d *driver) watch(ctx context.Context, r request) error {
 		_, err = d.kv.Put(ctx, r.ThenPut, "")
 	}
 	return err
+}
+
+func runSteps(tx *rushkv.Tx, steps [][]string) [][]any {
+	reads := [][]any{}
+	for _, step := range steps {
+		values := []any{}
+		switch step[0] {
+		case "put":
+			tx.Put(step[1], step[2])
+		case "delete":
+			tx.Delete(step[1])
+		case "add":
+			tx.Add(step[1], 1)
+		case "get":
+			found, _ := tx.GetMany(step[1:]...)
+			for _, record := range found {
+				if record == nil {
+					values = append(values, nil)
+				} else {
+					values = append(values, string(record.Value))
+				}
+			}
+			reads = append(reads, values)
+		case "scan":
+			found, _ := tx.Scan(rushkv.Prefix(step[1]), 2)
+			for _, record := range found {
+				values = append(values, string(record.Value))
+			}
+			reads = append(reads, values)
+		}
+	}
+	return reads
 }
 
 func change(tx *rushkv.Tx, key string, amount int) error {

@@ -47,6 +47,10 @@ _REDIS_NAMES = {
 }
 
 
+def _key_list(keys: Iterable[Key]) -> list[bytes]:
+    return [binary("each item of keys", key) for key in several("keys", keys)]
+
+
 def _from_environment(ca_file: Path | None, token_file: Path | None) -> tuple[str, Path | None, Path | None]:
     """Read the variables as rushkv-cli does, so that both reach the same cluster. Arguments take precedence."""
     url = os.environ.get("RUSHKV_URL")
@@ -111,7 +115,7 @@ class BaseClient:
         return self._native.get(binary("key", key), stale, optional_ttl(ttl))
 
     def _get_many(self, keys: Iterable[Key]) -> _native.Call[list[bytes | None]]:
-        return self._native.get_many([binary("each item of keys", key) for key in several("keys", keys)])
+        return self._native.get_many(_key_list(keys))
 
     def _write(self, write: Write) -> _native.Call[Fields]:
         return self._native.write(write._native)
@@ -392,6 +396,18 @@ class BaseRegistration:
 class BaseTransaction:
     def __init__(self, run: _native.Run) -> None:
         self._run = run
+
+    def _get_many(self, keys: Iterable[Key]) -> _native.Call[list[bytes | None]]:
+        return self._run.get_many(_key_list(keys))
+
+    def require(self, condition: Condition) -> None:
+        """Make the transaction depend on a condition, such as that of a lock.
+
+        If it does not hold, the function does not run again, and `transact` raises `ConditionFailed`.
+        """
+        if not isinstance(condition, Condition):
+            raise wrong_type("condition", "a rushkv.Condition", condition)
+        self._run.require(condition._native)
 
     def put(self, key: Key, value: Value, *, ttl: Seconds | None = None, keep_ttl: bool = False) -> None:
         """Set a key at the end of the transaction."""

@@ -186,10 +186,11 @@ class Client(BaseClient):
         """Run a function that reads and writes keys as if no other client existed, and return its result.
 
         The writes take effect together when it returns. If anything that it has read has changed, it runs again, so it should
-        have no other effects. If it raises an exception, nothing is written.
+        have no other effects. If it raises an exception, or catches that of a read, nothing is written. The timeout
+        covers all runs.
 
         Raises:
-            ConditionFailed: Others kept changing the keys until the timeout.
+            ConditionFailed: Others kept changing the keys until the timeout, or a required condition does not hold.
         """
         if not callable(function):
             raise wrong_type("function", "callable", function)
@@ -429,7 +430,14 @@ class Registration(BaseRegistration):
 
 
 class Transaction(BaseTransaction):
-    """The argument of the function in `transact`. All reads see one state. Read a key before you write it."""
+    """The argument of the function in `transact`. All reads see one state, and the function's own writes.
+
+    A record that the function has written has no valid revisions and no valid ETag yet.
+    """
+
+    async def get_many(self, keys: Iterable[Key]) -> list[bytes | None]:
+        """Return the values of several keys in their order, with one call."""
+        return await wait_for(self._get_many(keys))
 
     async def get(self, key: Key) -> bytes | None:
         """Return the value of a key, or None."""
