@@ -134,6 +134,9 @@ pub struct FeedResponse {
     pub generation: u64,
     /// The partition time after the read.
     pub time: u64,
+    /// The keys that transactions have locked for long, each with the home that they wait for. These may have committed,
+    /// although the feed lacks their changes.
+    pub blocked: Vec<(kv::Keys, PartitionId)>,
 }
 
 /// A request for the changes after one revision and up to another, from a replica whose ring lacks them.

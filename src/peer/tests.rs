@@ -42,7 +42,7 @@ fn the_format_of_replies_never_changes() {
         round_trip(Ok(ScanPage { records: vec![("k".into(), record)], more: true })),
         round_trip(Ok(Answer::Fates(vec![None, Some(Fate::Commit { succeeded: true }), Some(Fate::Abort)]))),
         round_trip(Ok(Answer::Conflict)),
-        round_trip(Ok(FeedResponse { read, generation: 2, time: 3 })),
+        round_trip(Ok(FeedResponse { read, generation: 2, time: 3, blocked: Vec::new() })),
         round_trip(Ok(Read::Gap { revision: 1 })),
         round_trip(Ok(Confirmed { members: vec![ReplicaId(1)], term: 2, index: 3 })),
     ];

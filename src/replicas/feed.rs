@@ -25,6 +25,9 @@ use crate::types::PartitionId;
 /// How long a call waits for a change. An empty response then shows that the leader still has a majority.
 pub const WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// A lock of this age interrupts the watchers of its keys. An election takes less, and they still learn of it within 10 s.
+const BLOCKED_AFTER: Duration = Duration::from_secs(4);
+
 impl Replicas {
     /// Reads the feed of a partition that this node leads.
     pub(crate) async fn feed_local(&self, request: FeedRequest, call: &Call) -> Result<FeedResponse> {
@@ -58,7 +61,8 @@ impl Replicas {
             return Err(refused(format!("the leader of partition {partition} is fetching earlier changes")));
         }
         let generation = replica.generation().unwrap_or(current);
-        Ok(FeedResponse { read, generation, time: replica.totals.time() })
+        let blocked = replica.pending.locks.blocked_keys(BLOCKED_AFTER);
+        Ok(FeedResponse { read, generation, time: replica.totals.time(), blocked })
     }
 
     /// Reads the ring of a local replica for one that lacks these changes. They are committed, so it need not lead.

@@ -126,6 +126,7 @@ impl Router {
             leaders: leaders.clone(),
             metadata: metadata.clone(),
             metrics: metrics.clone(),
+            silent: Default::default(),
         });
         let watches = Arc::new(Watches {
             view: view.clone(),

@@ -66,6 +66,10 @@ impl Keys {
         self.upper().is_none_or(|end| key < end)
     }
 
+    pub fn overlaps(&self, other: &Keys) -> bool {
+        self.ends_after(&other.start) && other.ends_after(&self.start)
+    }
+
     /// Converts the fields of a message. The result still has to be [checked](Keys::check).
     pub fn from_wire(prefix: Bytes, start: Bytes, end: Bytes) -> Result<Keys> {
         match prefix.is_empty() {

@@ -15,7 +15,7 @@ use super::patience::Patience;
 use crate::budget::Call;
 use crate::error::{Error, Happened, Reason, Refusal, Result};
 use crate::kv::Txn;
-use crate::kv::txn::steps::{Answer, Others, Prepare, Step};
+use crate::kv::txn::steps::{Answer, Others, Prepare, Step, Validity};
 use crate::kv::txn::{self, AttemptId, IntentId, Merger, Slice, is_locked_error};
 use crate::proto::v1::TxnResponse;
 use crate::replicas::requests::LEADER;
@@ -154,6 +154,7 @@ impl Transactions {
         {
             return Ok(earlier);
         }
+        self.await_silent(slices, &call.until(patience.of_next_step(Instant::now()).response)).await?;
         let mut running = self.begin(home, replica)?;
         let call = &call.collecting();
         let mut results = Merger::default();
@@ -168,6 +169,9 @@ impl Transactions {
                 age_ms: millis(patience.age(now)),
             });
             let answer = self.step(partition, prepare, &call.until(limits.response)).await;
+            if answer.as_ref().is_err_and(is_silence) {
+                self.silent.lock().insert(partition);
+            }
             let Answer::Prepared(index, report) = answer.map_err(|error| without_effect(partition, error))?
             else {
                 return Err(mismatched(partition));
@@ -207,6 +211,20 @@ impl Transactions {
         }
     }
 
+    /// Waits until the partitions respond that did not the last time. During an outage, only the first attempts then lock keys
+    /// in healthy partitions.
+    async fn await_silent(&self, slices: &[Slice], call: &Call) -> Result<()> {
+        for &Slice { partition, .. } in slices {
+            if self.silent.lock().contains(&partition) {
+                // Any answer shows that the partition has a leader with a majority.
+                let probe = Step::Validate(Validity { tags: Vec::new(), revision: 0, alive_until: 0 });
+                self.step(partition, probe, call).await.map_err(|error| without_effect(partition, error))?;
+                self.silent.lock().remove(&partition);
+            }
+        }
+        Ok(())
+    }
+
     fn begin<'a>(&'a self, home: PartitionId, replica: &'a Replica) -> Result<Running<'a>> {
         let term = replica.group.leading_term().ok_or_else(|| self.view.no_leader(home.group()))?;
         let attempts = &replica.pending.home;
@@ -218,6 +236,12 @@ impl Transactions {
         let aborted = &self.metrics.txn_aborts;
         Ok(Running { replica, id, intents: Vec::new(), may_have_decision: false, aborted })
     }
+}
+
+/// Returns whether a step has failed because its partition may be down.
+fn is_silence(error: &Error) -> bool {
+    matches!(error.reason, Reason::Unavailable | Reason::OutcomeUnknown | Reason::DeadlineExceeded)
+        && !is_locked_error(error)
 }
 
 /// Converts the error of a step before the commit. Whatever has become of the step, the transaction has had no effect.

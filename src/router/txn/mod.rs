@@ -7,8 +7,10 @@ mod coordinator;
 mod patience;
 mod resolver;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 pub(crate) use resolver::Resolver;
@@ -40,6 +42,8 @@ pub struct Transactions {
     pub(super) leaders: Arc<Leaders>,
     pub(super) metadata: Arc<MetadataGroup>,
     pub(super) metrics: Arc<Metrics>,
+    /// The partitions whose last Prepare has got no response.
+    pub(super) silent: Mutex<BTreeSet<PartitionId>>,
 }
 
 impl Transactions {

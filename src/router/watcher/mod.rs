@@ -381,7 +381,7 @@ impl Watcher {
         self.contact_checked_at = Instant::now();
         drop(self.watches.leaders.enter()?);
         let mut confirmed = self.sources.iter().filter(|source| source.is_confirmed);
-        confirmed.try_for_each(|source| source.subscription.check_contact())
+        confirmed.try_for_each(|source| source.subscription.check_contact(&self.scope.keys))
     }
 
     fn respond(&mut self, changes: Vec<Change>) -> Result<WatchResponse> {

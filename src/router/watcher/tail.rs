@@ -21,6 +21,7 @@ use crate::error::{Error, Reason, Result};
 use crate::fair_limit::{FairLimit, Holder, Reservation};
 use crate::kv::Keys;
 use crate::kv::feed::{Change, Cursor, Detail, Query, Read, Stop};
+use crate::kv::txn::locked_error;
 use crate::limits::STREAMS_PER_CONNECTION_MAX;
 use crate::request::{FeedRequest, FeedResponse, Span};
 use crate::router::PAUSE;
@@ -79,6 +80,14 @@ struct Contact {
     responded_at: Instant,
     /// The last error since then.
     failure: Option<Error>,
+    /// From the last response.
+    blocked: Vec<(Keys, PartitionId)>,
+}
+
+impl Contact {
+    fn now(blocked: Vec<(Keys, PartitionId)>) -> Contact {
+        Contact { responded_at: Instant::now(), failure: None, blocked }
+    }
 }
 
 /// How a tail relates to its leader.
@@ -125,7 +134,7 @@ impl Subscription {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
                 let _reservation = watches.tails.limit.reserve(user, 1).ok_or_else(too_many_tails)?;
-                let contact = Mutex::new(Contact { responded_at: Instant::now(), failure: None });
+                let contact = Mutex::new(Contact::now(Vec::new()));
                 let subscribed = Notify::new();
                 let tail =
                     Arc::new(Tail { partition, fanout: Mutex::default(), contact, subscribed, _reservation });
@@ -165,13 +174,18 @@ impl Subscription {
         self.tail.contact.lock().failure.clone()
     }
 
-    /// Fails if the tail may be missing changes.
-    pub fn check_contact(&self) -> Result<()> {
+    /// Fails if the tail may be missing changes of these keys.
+    pub fn check_contact(&self, keys: &Keys) -> Result<()> {
         let contact = self.tail.contact.lock();
         if contact.responded_at.elapsed() >= CONTACT_TIMEOUT {
             return Err(no_contact(self.tail.partition, contact.failure.as_ref()));
         }
-        Ok(())
+        match contact.blocked.iter().find(|(blocked, _)| blocked.overlaps(keys)) {
+            Some((_, home)) => Err(locked_error(format!(
+                "the watch may lack a change: a key is locked by a transaction that waits for partition {home}"
+            ))),
+            None => Ok(()),
+        }
     }
 }
 
@@ -281,7 +295,7 @@ impl Tail {
 
     /// Passes the response to a request for `span` on to the watchers.
     fn receive(&self, span: &Span, response: FeedResponse, kept_bytes: usize) {
-        *self.contact.lock() = Contact { responded_at: Instant::now(), failure: None };
+        *self.contact.lock() = Contact::now(response.blocked);
         let head = |revision| Head { generation: response.generation, revision };
         let mut fanout = self.fanout.lock();
         match response.read {
@@ -344,7 +358,7 @@ mod tests {
             (Lag::Behind(earlier), Span::Generation(2), batch(Stop::Full), Lag::Behind(earlier)),
             (Lag::Behind(earlier), Span::Generation(2), batch(Stop::Current), Lag::Current),
         ] {
-            let response = FeedResponse { read, generation: 2, time: 0 };
+            let response = FeedResponse { read, generation: 2, time: 0, blocked: Vec::new() };
             assert_eq!(lag.after(&span, &response, now), expected, "{lag:?} {span:?} {response:?}");
         }
     }

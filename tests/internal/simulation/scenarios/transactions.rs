@@ -12,8 +12,10 @@ use tokio::time::{Instant, sleep};
 use super::watch::{self, Follower};
 use super::{backup, healing, settings};
 use crate::budget::work::Kind;
+use crate::error::Happened;
 use crate::kv::{Keys, Txn, Write};
 use crate::meta::Setting;
+use crate::placement::{RoutingTable, hash};
 use crate::replicas::Replica;
 use crate::request::Consistency;
 use crate::simulation::invariants::ACCOUNTS;
@@ -322,6 +324,60 @@ pub async fn lose_home() {
     assert_eq!(first.is_some(), second.is_some(), "the transfer is torn");
     sleep(2 * SECOND).await;
     check_at_rest();
+}
+
+/// The home can't deliver its decision. Watchers of the locked key learn that they may lack a change, and others go on.
+pub async fn block_watcher() {
+    watch::start_calm().await;
+    let (participant, end) = (leader_of(0).unwrap(), Instant::now() + 11 * SECOND);
+    let follow = async |number, key: &'static str| {
+        Follower::of_range(number, Keys::one(key)).follow(participant, Some(end), Duration::ZERO).await
+    };
+    let block = async {
+        sleep(SECOND).await;
+        lock_first_key(transfer(PAIR[0], PAIR[1]), 30 * SECOND).await;
+        sim().network.muted.replace([PartitionId(1).group()].into());
+    };
+    let (locked, other, ()) = join3(follow(0, PAIR[0]), follow(1, "{b}other"), block).await;
+    assert!(!locked, "a watch is silently stale");
+    assert!(other, "the outage has reached another key");
+}
+
+/// A partition in the middle of a transaction is down. Only the first attempt locks the key in the partition before it.
+pub async fn lose_participant() {
+    sim().partitions.set(4);
+    healing::start_in_zones(&["", "", ""], REPLICAS, 4, Duration::ZERO).await;
+    sim().network.lost_percent.set(0);
+    healing::await_healthy().await;
+    let key_in = |partition| {
+        let is_in = |key: &String| {
+            RoutingTable::equal(4).partition_of(hash(key.as_bytes())) == PartitionId(partition)
+        };
+        (0..).map(|number| format!("key{number}")).find(is_in).unwrap()
+    };
+    let writes = [0, 1, 2].map(|partition| Write::put(key_in(partition), "").into());
+    let run = async || {
+        let txn = Txn { then: writes.to_vec(), ..Txn::default() };
+        let done = sim().run_on(leader_of(2).unwrap(), async move |it| {
+            it.router.transactions.txn(txn, None, &client_call(Instant::now() + 5 * SECOND)).await.result
+        });
+        done.await.unwrap()
+    };
+    sim().network.muted.replace([PartitionId(1).group()].into());
+    run().await.unwrap_err();
+    sleep(2 * SECOND).await;
+
+    let healthy = sim().process(leader_of(0).unwrap()).unwrap().replicas.replica(PartitionId(0)).unwrap();
+    let observe = async {
+        for _ in 0..500 {
+            assert!(healthy.pending.locks.is_empty(), "a doomed transaction has locked a healthy key");
+            sleep(SECOND / 100).await;
+        }
+    };
+    assert_eq!(join(run(), observe).await.0.unwrap_err().happened(), Happened::No);
+    sim().network.muted.take();
+    healing::await_healthy().await;
+    assert!(run().await.unwrap().succeeded);
 }
 
 /// Many clients use the same few accounts, while the partitions split. None gets an error, and each makes progress. So does the

@@ -449,6 +449,16 @@ fn transactions_name_the_home_that_blocks_them() {
 }
 
 #[test]
+fn transactions_that_are_blocked_interrupt_only_the_watchers_of_their_keys() {
+    simulate(1, None, false, transactions::block_watcher());
+}
+
+#[test]
+fn transactions_that_are_doomed_lock_no_healthy_key() {
+    simulate(1, None, false, transactions::lose_participant());
+}
+
+#[test]
 fn transactions_on_the_same_keys_all_get_their_turn() {
     simulate(1, None, false, transactions::contend(1));
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rushkv_base::types::PartitionId;
-use rushkv_protocol::error::{Error, Reason, Refusal, Result};
+use rushkv_protocol::error::{Error, LOCKED, Reason, Refusal, Result};
 use rushkv_raft::{Keyspace, KeyspaceView, Needs};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -22,8 +22,8 @@ use crate::placement;
 const INTENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 const INTENT_BYTES_MIN: usize = 16 * 1024;
 
-/// The key in an error's metadata that marks a call that has given up on a lock.
-const LOCKED: &str = "locked";
+/// With more old locks than this, [`Locks::blocked_keys`] names all keys.
+const BLOCKED_SPANS_MAX: usize = 256;
 
 /// Returns the error for a call that has given up on a lock. It has had no effect.
 pub fn locked_error(message: String) -> Error {
@@ -142,9 +142,7 @@ impl Table {
         match wanted {
             Wanted::Tags(tags) => tags.iter().filter_map(|tag| self.holder(*tag)).collect(),
             Wanted::Ranges(ranges) => {
-                let overlaps = |span: &Keys| {
-                    ranges.iter().any(|keys| keys.ends_after(&span.start) && span.ends_after(&keys.start))
-                };
+                let overlaps = |span: &Keys| ranges.iter().any(|keys| keys.overlaps(span));
                 let held = self.by_index.iter().filter(|(_, held)| held.lock.tags.values().any(overlaps));
                 held.map(|(index, _)| *index).collect()
             }
@@ -235,6 +233,20 @@ impl Locks {
             }
         }
         by_home
+    }
+
+    /// Returns the keys that have been locked for at least this long, each with the home that they wait for.
+    pub fn blocked_keys(&self, age: Duration) -> Vec<(Keys, PartitionId)> {
+        if self.is_empty() {
+            return Vec::new();
+        }
+        let table = self.table.lock();
+        let old = table.by_index.values().take_while(|held| held.since.elapsed() >= age);
+        let mut spans =
+            old.flat_map(|held| held.lock.tags.values().map(|keys| (keys.clone(), held.lock.home)));
+        let mut blocked = Vec::from_iter(spans.by_ref().take(BLOCKED_SPANS_MAX));
+        blocked.extend(spans.next().map(|(_, home)| (Keys::default(), home)));
+        blocked
     }
 
     /// Waits until there is an intent. Only one task may call this.
