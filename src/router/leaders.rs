@@ -1,7 +1,7 @@
 //! Finds the leader of a group, from this node's own replica or from the answers of other nodes, and repeats a call until it
 //! has reached that leader.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -44,7 +44,7 @@ pub struct Leaders {
     pub(super) peers: Arc<Peers>,
     pub(super) metrics: Arc<Metrics>,
     /// Last known leaders of partitions without a replica on this node.
-    pub(super) hints: Mutex<HashMap<GroupId, NodeId>>,
+    pub(super) hints: Mutex<BTreeMap<GroupId, NodeId>>,
     /// Has one permit per concurrent call. Closed during a shutdown.
     pub(super) calls: Arc<Semaphore>,
 }
@@ -151,7 +151,8 @@ impl Leaders {
             Ok(_) => true,
             Err(error) => matches!(error.reason, Reason::PreconditionFailed | Reason::RequestForgotten),
         };
-        last_target.filter(|_| done).and_then(|target| self.leader_at(placement::hash(key), target))
+        let remote = last_target.filter(|target| done && *target != Target::Local);
+        remote.and_then(|target| self.leader_at(placement::hash(key), target))
     }
 
     pub(super) fn leader_at(&self, hash: u64, target: Target) -> Option<Leader> {

@@ -12,6 +12,7 @@ mod tests;
 mod txn;
 pub(super) mod watch;
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -70,12 +71,15 @@ impl<N: Backend> Api<N> {
 
         let effect = request.effect();
         let call = origin.call(limit.node);
-        let running = request.run(&self.node, origin, &call).map(Ok);
-        let done = match effect {
-            Effect::Read => Either::Left(limit.read(running)),
-            Effect::Write => Either::Right(limit.write(running)),
+        let done = {
+            // The future is large, and each wrapper would otherwise copy it.
+            let running = pin!(request.run(&self.node, origin, &call));
+            let done = match effect {
+                Effect::Read => Either::Left(limit.read(running.map(Ok))),
+                Effect::Write => Either::Right(limit.write(running.map(Ok))),
+            };
+            done.await.unwrap_or_else(|late| Err(late).into())
         };
-        let done = done.await.unwrap_or_else(|late| Err(late).into());
 
         let (bytes, error) = done.result.as_ref().map_or_else(|error| (0, Some(error)), R::sent);
         traffic.respond(bytes, error);
