@@ -37,7 +37,7 @@ type Config struct {
 }
 
 // Format prints the settings without the token, so that you can log them. Package fmt does not call it for an unexported field
-// of another struct, so keep a pointer there, or use TokenFile.
+// of another struct, or for the verbs %p and %w, and package gob encodes all fields. With TokenFile, none of these can show the token.
 func (c Config) Format(f fmt.State, _ rune) {
 	if c.Token != "" {
 		c.Token = "***"

@@ -1,5 +1,5 @@
-//! Scans all partitions, or for a range within one tag only that of the tag. Each node merges the records in its partitions into one page. The node that received the
-//! request then merges the pages from all nodes by key.
+//! Scans all partitions, or for a range within one tag only that of the tag. Each node merges the records in its partitions
+//! into one page. The node that received the request then merges the pages from all nodes by key.
 //!
 //! If any of the pages are incomplete, the merged page ends where the first incomplete page ends, because records after
 //! that key could be missing.
