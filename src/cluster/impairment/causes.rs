@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::history::History;
-use super::level::{self, CANT_WRITE, MARGIN, is_much_worse};
+use super::level::{self, CANT_WRITE, CUT, MARGIN, is_much_worse};
 use super::links::BadLinks;
 use super::window::Window;
 use crate::proto::v1::Impairment;
@@ -41,7 +41,7 @@ pub(super) struct Causes {
     links: Cause,
     /// The peers at the ends of the bad links.
     peers: Window<Vec<NodeId>>,
-    /// Whether a round since the start has reached other nodes, and found no cut link.
+    /// Whether a round since the start has reached other nodes, and found that its links carry probes.
     are_links_proven: bool,
 }
 
@@ -77,6 +77,9 @@ impl Causes {
         reads.observe(round.read.map(level::of_delay), round.took, now);
 
         let BadLinks { peers: bad_peers, level: seen, is_cut } = round.bad_links;
+        // A restart must not bring back leaderships that a link has cost. Just after it, the reports of the peers still say that
+        // this node is down. No link then counts as cut, but that proves nothing.
+        *are_links_proven |= seen < CUT && round.best_peer.is_some();
         // A high load slows probes down, but does not cut links.
         let seen = if round.is_load_high && !is_cut { seen.min(links.window.median()) } else { seen };
         links.observe(Some(seen), round.took, now);
@@ -85,8 +88,6 @@ impl Causes {
         // Bad links are relative already. Once they are repaired, the node must not look worse than one that has a fault now.
         let has_bad_links = links.is_problem(Some(0), now);
         let of_links = if has_bad_links { links.history.level() } else { 0 };
-        // A restart must not bring back leaderships that a link has cost.
-        *are_links_proven |= !is_cut && round.best_peer.is_some();
         Impairment {
             level: space.level().max(writes.history.level()).max(reads.history.level()).max(of_links),
             is_recovering: !*are_links_proven || links.history.level() >= MARGIN,
@@ -109,7 +110,7 @@ fn named(peers: &Window<Vec<NodeId>>) -> Vec<u32> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::level::CUT;
+    use super::super::links::judge;
     use super::*;
 
     const SLOW: Option<Duration> = Some(Duration::from_millis(200));
@@ -188,6 +189,22 @@ mod tests {
         assert_eq!(after(11, 0, &[]), (0, true, vec![]));
         assert_eq!(after(60, 0, &[]), (0, false, vec![]));
         assert_eq!(after(1, CUT, &[2]), (0, false, vec![]));
+    }
+
+    #[test]
+    fn a_report_from_before_a_restart_proves_no_link() {
+        let lacking = |peer| Impairment {
+            links: vec![crate::proto::v1::LinkLevel { peer, level: CUT }],
+            ..Impairment::default()
+        };
+        // Node 1 can't reach node 2. The last probe of node 3 has found node 1 down.
+        let reports = [(NodeId(1), lacking(2)), (NodeId(3), lacking(1))].into();
+        let round = |_| Round {
+            bad_links: judge(NodeId(1), &[NodeId(2), NodeId(3)], &reports),
+            best_peer: Some(0),
+            ..Round::default()
+        };
+        assert!(Node::new().after(1, round).is_recovering);
     }
 
     #[test]
