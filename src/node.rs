@@ -392,6 +392,7 @@ async fn run_checks(node: Weak<Node>, mut gauges: Gauges) {
 
 fn check(node: &Node, engine: Option<crate::storage::Sizes>, gauges: &mut Gauges) {
     node.replicas.disk.refresh();
+    node.replicas.snapshots.close_idle();
     node.replicas.all().iter().for_each(|(_, replica)| replica.calls.fade());
     node.throttle.update_copy_rate();
     node.status.update_problems();

@@ -1,17 +1,21 @@
 //! The requests and results that pass between the API, the router and the replicas. They know no protocol.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::ops::RangeInclusive;
+use std::str::FromStr;
+use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::error::Result;
+use crate::error::{Error, Result, excerpt, invalid};
 use crate::kv;
 use crate::kv::feed::{Detail, Query, Read};
+use crate::limits::MEMBERS_MAX;
 use crate::transport::Leader;
-use crate::types::PartitionId;
+use crate::types::{NodeId, PartitionId};
 
 pub use rushkv_protocol::write::Attempt;
 
@@ -21,6 +25,13 @@ pub enum Consistency {
     Linearizable,
     /// Reads any replica, preferably a local one, without checking that it is up to date.
     Stale,
+}
+
+/// Which state a read sees.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Source {
+    Current(Consistency),
+    Snapshot(SnapshotId),
 }
 
 /// Writes to several keys.
@@ -83,6 +94,56 @@ pub struct ScanQuery {
     pub consistency: Consistency,
     /// Partitions whose records are omitted.
     pub skip: BTreeSet<PartitionId>,
+    /// The snapshot to read. `consistency` and `skip` then have no effect.
+    pub snapshot: Option<SnapshotId>,
+}
+
+impl ScanQuery {
+    pub fn keys(&self) -> kv::Keys {
+        kv::Keys { start: self.start.clone().unwrap_or_default(), end: self.end.clone().unwrap_or_default() }
+    }
+}
+
+/// Names a snapshot. Clients get it as text.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct SnapshotId {
+    /// A random number.
+    pub number: u64,
+    /// The nodes that have its pins, in ascending order.
+    pub nodes: Arc<[NodeId]>,
+}
+
+impl fmt::Display for SnapshotId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.number)?;
+        self.nodes.iter().try_for_each(|node| write!(f, "-{}", node.0))
+    }
+}
+
+impl FromStr for SnapshotId {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<SnapshotId> {
+        let parse = || {
+            let (number, nodes) = text.split_once('-')?;
+            let nodes = nodes.splitn(MEMBERS_MAX, '-').map(|node| node.parse().ok().map(NodeId));
+            let nodes: Arc<[NodeId]> = nodes.collect::<Option<_>>()?;
+            let id = SnapshotId { number: u64::from_str_radix(number, 16).ok()?, nodes };
+            id.nodes.is_sorted_by(|one, next| one < next).then_some(id)
+        };
+        match parse() {
+            Some(id) => Ok(id),
+            None => invalid(format!("{:?} is not the id of a snapshot; open one first", excerpt(text))),
+        }
+    }
+}
+
+/// Makes a snapshot readable on one of its nodes, after a pass has succeeded.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct KeepSnapshot {
+    pub id: SnapshotId,
+    /// The log index of each pin that the node must have.
+    pub indexes: BTreeMap<PartitionId, u64>,
 }
 
 /// One page of a scan, in key order across all partitions.
@@ -145,29 +206,6 @@ pub struct BackfillRequest {
     pub partition: PartitionId,
     pub after: u64,
     pub until: u64,
-}
-
-/// One round of a cut in one partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct CutRequest {
-    pub partition: PartitionId,
-    pub generation: u64,
-    pub round: CutRound,
-}
-
-/// What a leader does before it returns the state of its partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub enum CutRound {
-    /// Confirms the leadership.
-    Probe,
-    /// Confirms the leadership, and that a barrier is allowed now.
-    Prepare,
-    /// Pauses the commits of transactions across partitions, and waits until the committed ones are finished.
-    Drain,
-    /// Holds back new writes, and waits for those in flight.
-    Barrier,
-    /// Confirms the leadership, and then lets the writes continue.
-    Release,
 }
 
 /// The time at which the caller stops waiting.

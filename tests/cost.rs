@@ -140,7 +140,7 @@ async fn run_generated_client(description: &str) {
                 client.put(request).await.unwrap();
             }
             "get" => {
-                let response = client.get(GetRequest { key, consistency: 0 }).await.unwrap();
+                let response = client.get(GetRequest { key, ..Default::default() }).await.unwrap();
                 assert!(response.into_inner().record.is_some(), "the puts have written all keys");
             }
             _ => panic!("unknown kind of call: {work}"),

@@ -82,8 +82,13 @@ func summarize(results []BatchResult) error {
 }
 
 // GetMany returns the records of up to 4096 keys, in their order, with nil for a key that does not exist. To read them at
-// one instant, use [Client.Txn].
+// one instant, use [Client.Txn] or [Client.Snapshot].
 func (c *Client) GetMany(ctx context.Context, keys ...string) ([]*Record, error) {
+	return c.getMany(ctx, keys, "")
+}
+
+// getMany reads from the snapshot with this id, unless that is empty.
+func (c *Client) getMany(ctx context.Context, keys []string, snapshot string) ([]*Record, error) {
 	requested := make([][]byte, len(keys))
 	size := 0
 	for at, key := range keys {
@@ -98,7 +103,7 @@ func (c *Client) GetMany(ctx context.Context, keys ...string) ([]*Record, error)
 		return nil, err
 	}
 
-	found, failure := c.pool.GetBatch(ctx, requested)
+	found, failure := c.pool.GetBatch(ctx, requested, snapshot)
 	if failure != nil {
 		return nil, publicError(failure)
 	}

@@ -33,6 +33,8 @@ var (
 	ErrLockLost = errors.New("lock lost")
 	// ErrWatchReset means that a watch has missed changes. If you keep reading, the present records follow.
 	ErrWatchReset = errors.New("watch reset")
+	// ErrSnapshotExpired means that a snapshot has ended. Open a new one, and read everything again.
+	ErrSnapshotExpired = errors.New("snapshot expired")
 	// ErrClosed means that the client, the watch or the live map was closed.
 	ErrClosed = transport.ErrClosed
 )
@@ -96,6 +98,8 @@ func publicError(failure *transport.Error) error {
 		err.kind = ErrAccessDenied
 	case transport.QuotaExceeded:
 		err.kind = ErrQuotaExceeded
+	case transport.SnapshotExpired:
+		err.kind = ErrSnapshotExpired
 	case transport.PreconditionFailed:
 		err.kind = ErrConditionFailed
 	default:

@@ -23,13 +23,16 @@ func (c *Client) Get(ctx context.Context, key string, opts ...GetOption) (Record
 		}
 		return c.getAndTouch(ctx, key, o.ttl)
 	}
-	get := &v1.GetRequest{Key: []byte(key), Consistency: o.consistency()}
+	return c.get(ctx, &v1.GetRequest{Key: []byte(key), Consistency: o.consistency()})
+}
+
+func (c *Client) get(ctx context.Context, get *v1.GetRequest) (Record, error) {
 	response, failure := c.pool.Do(ctx, &v1.PipelineRequest{Call: &v1.PipelineRequest_Get{Get: get}})
 	if failure != nil {
 		return Record{}, publicError(failure)
 	}
 	if response.GetGet().Record == nil {
-		return Record{}, notFound(key)
+		return Record{}, notFound(string(get.Key))
 	}
 	return recordOf(response.GetGet().Record), nil
 }

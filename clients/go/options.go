@@ -39,6 +39,8 @@ type options struct {
 	limit        int
 	position     []byte
 	value        string
+	// snapshot is the id of the snapshot that a scan reads, if any.
+	snapshot string
 }
 
 func (o options) has(s subject) bool {

@@ -23,15 +23,20 @@ const maxUnread = 200 * time.Millisecond
 // Scan iterates over the records of a range, in the order of their keys. If it fails, the last element has the error. The
 // options are [WithLimit], [WithKeysOnly], [WithReverse] and [WithStale].
 //
-// If a node fails, the scan continues on another. It is no snapshot: it may or may not show the writes that happen
+// If a node fails, the scan continues on another. Unlike [Snapshot.Scan], it may or may not show the writes that happen
 // meanwhile. The context limits the whole scan, and [Config.Timeout] each wait for records; if a node hangs, the
 // others get that time again. The body of the loop can take as long as it likes.
 //
 // A stale scan returns the records of all partitions that it can read, and then an error that names the others.
 func (c *Client) Scan(ctx context.Context, keys Keys, opts ...ScanOption) iter.Seq2[Record, error] {
 	o, err := collect("Scan", opts)
+	return c.scan(ctx, keys, o, cmp.Or(err, keys.check()))
+}
+
+// scan yields only invalidity, unless that is nil.
+func (c *Client) scan(ctx context.Context, keys Keys, o options, invalidity error) iter.Seq2[Record, error] {
 	return func(yield func(Record, error) bool) {
-		err := cmp.Or(err, keys.check())
+		err := invalidity
 		if err == nil {
 			err = c.newScan(ctx, keys, o).run(func(record Record) bool { return yield(record, nil) })
 		}
@@ -71,6 +76,7 @@ func (c *Client) newScan(ctx context.Context, keys Keys, o options) *scan {
 		KeysOnly:    o.has(ofKeysOnly),
 		Reverse:     o.has(ofReverse),
 		Consistency: o.consistency(),
+		Snapshot:    o.snapshot,
 	}
 	if o.has(ofStale) {
 		// This leaves time to learn which partitions have not responded.

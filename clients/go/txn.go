@@ -87,7 +87,8 @@ func (t Txn) Else(ops ...Op) Txn {
 type TxnResponse struct {
 	// Succeeded says whether all conditions held.
 	Succeeded bool
-	// FailedCondition is the index of the first condition that did not hold, or -1.
+	// FailedCondition is the index of the first condition that did not hold, or -1. While other calls write to the keys, a
+	// transaction with several tags and without Else may name a later one that did not hold.
 	FailedCondition int
 	// Results has one element for each operation that has run, unless ResultsLost is set.
 	Results []OpResult

@@ -14,10 +14,13 @@ use tokio::sync::Semaphore;
 use crate::budget::Call;
 use crate::budget::work::WorkBudget;
 use crate::error::Result;
+use crate::kv::txn::snapshot::Scope;
 use crate::kv::{self, Write};
 use crate::node::Node;
 use crate::proto::v1;
-use crate::request::{Attempt, Consistency, Routed, RoutedBatch, ScanPage, ScanQuery, WriteBatch};
+use crate::request::{
+    Attempt, Consistency, Routed, RoutedBatch, ScanPage, ScanQuery, SnapshotId, WriteBatch,
+};
 use crate::router::watcher::Watcher;
 use crate::traffic::Traffic;
 
@@ -57,11 +60,22 @@ pub trait Backend: Send + Sync + 'static {
     /// Reads the first page of a range.
     fn scan(&self, query: ScanQuery, call: &Call) -> impl Future<Output = Result<ScanPage>> + Send;
 
+    fn open_snapshot(&self, scope: Scope, call: &Call) -> impl Future<Output = Result<SnapshotId>> + Send;
+
+    fn close_snapshot(&self, id: &SnapshotId, call: &Call) -> impl Future<Output = ()> + Send;
+
+    /// Returns the records of the first keys, at least one.
+    fn get_in_snapshot(
+        &self,
+        id: &SnapshotId,
+        keys: &[Bytes],
+        call: &Call,
+    ) -> impl Future<Output = Result<Vec<Option<kv::Record>>>> + Send;
+
     fn txn(
         &self,
         txn: kv::Txn,
         attempt: Option<Attempt>,
-
         call: &Call,
     ) -> impl Future<Output = Routed<v1::TxnResponse>> + Send;
 
@@ -120,6 +134,24 @@ impl Backend for Node {
 
     fn scan(&self, query: ScanQuery, call: &Call) -> impl Future<Output = Result<ScanPage>> + Send {
         self.router.scans.scan(query, call)
+    }
+
+    async fn open_snapshot(&self, scope: Scope, call: &Call) -> Result<SnapshotId> {
+        self.router.snapshots.open(scope, call).await
+    }
+
+    async fn close_snapshot(&self, id: &SnapshotId, call: &Call) {
+        self.router.snapshots.close(id, call).await;
+    }
+
+    async fn get_in_snapshot(
+        &self,
+        id: &SnapshotId,
+        keys: &[Bytes],
+        call: &Call,
+    ) -> Result<Vec<Option<kv::Record>>> {
+        // The future is boxed, because each get would otherwise need memory for it.
+        Box::pin(self.router.snapshots.get(id, keys, call)).await
     }
 
     async fn txn(&self, txn: kv::Txn, attempt: Option<Attempt>, call: &Call) -> Routed<v1::TxnResponse> {

@@ -24,7 +24,9 @@ use crate::meta::{self, TokenIndex, User, Users};
 use crate::proto::v1;
 use crate::replicas::memory::Memory;
 use crate::replicas::problem::{Problem, ProblemSource};
-use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanPage, ScanQuery, WriteBatch};
+use crate::request::{
+    Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanPage, ScanQuery, SnapshotId, WriteBatch,
+};
 use crate::router::watcher::Watcher;
 use crate::tls::Tls;
 use crate::traffic::Traffic;
@@ -185,6 +187,17 @@ impl Backend for Fake {
             ..Moment::default()
         };
         txn.evaluate(&mut *self.records.lock(), at, |_, _| Ok(())).map(|(response, _)| response).into()
+    }
+
+    /// Snapshots are tested with real nodes.
+    async fn open_snapshot(&self, _: crate::kv::txn::snapshot::Scope, _: &Call) -> Result<SnapshotId> {
+        Ok(SnapshotId { number: 1, nodes: [crate::types::NodeId(1)].into() })
+    }
+
+    async fn close_snapshot(&self, _: &SnapshotId, _: &Call) {}
+
+    async fn get_in_snapshot(&self, _: &SnapshotId, _: &[Bytes], _: &Call) -> Result<Vec<Option<Record>>> {
+        Err(crate::replicas::snapshots::expired("this node has no pins"))
     }
 
     /// Watches are tested with real nodes.

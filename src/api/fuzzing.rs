@@ -125,7 +125,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
         with(0, absent.encode_to_vec()),
         with(1, delete.encode_to_vec()),
         with(2, v1::BatchWriteRequest { operations, ..Default::default() }.encode_to_vec()),
-        with(3, v1::BatchGetRequest { keys: vec![key], consistency: 1 }.encode_to_vec()),
+        with(
+            3,
+            v1::BatchGetRequest { keys: vec![key], consistency: 1, ..Default::default() }.encode_to_vec(),
+        ),
         with(4, scan.encode_to_vec()),
         with(4, prefix.encode_to_vec()),
         with(5, b"250m".to_vec()),

@@ -9,7 +9,7 @@ use crate::error::{Error, Reason, Result};
 use crate::kv::{Keys, Write};
 use crate::limits::{check_batch, check_key};
 use crate::proto::v1;
-use crate::request::{Attempt, Consistency, WriteBatch};
+use crate::request::{Attempt, Consistency, Source, WriteBatch};
 
 pub(in crate::api) fn invalid(message: impl Into<String>) -> Error {
     Error::new(Reason::InvalidArgument, message)
@@ -19,6 +19,15 @@ pub(in crate::api) fn invalid(message: impl Into<String>) -> Error {
 pub(in crate::api) fn key_to_locate(key: Bytes) -> Result<Bytes> {
     check_key(&key)?;
     Ok(key)
+}
+
+/// Converts the two fields that say which state a read sees.
+pub(in crate::api) fn source(number: i32, snapshot: &str) -> Result<Source> {
+    match consistency(number)? {
+        consistency if snapshot.is_empty() => Ok(Source::Current(consistency)),
+        Consistency::Linearizable => snapshot.parse().map(Source::Snapshot),
+        Consistency::Stale => Err(invalid("a read from a snapshot can't be stale; omit its consistency")),
+    }
 }
 
 /// Converts a consistency level from the wire format. Returns an error for an unknown level, which a newer client may
@@ -62,10 +71,6 @@ pub(in crate::api) fn batch(mut request: v1::BatchWriteRequest) -> Result<WriteB
 
 pub(in crate::api) fn watch(request: v1::WatchRequest) -> Result<(Keys, WatchOptions)> {
     let v1::WatchRequest { key, prefix, start, end, position, changes_only, keys_only, touches } = request;
-    let keys = match Keys::from_wire(prefix, start, end)? {
-        range if key.is_empty() => range,
-        range if range == Keys::default() => check_key(&key).map(|()| Keys::one(key))?,
-        _ => return Err(invalid("a watch takes either a key, or a prefix, or start and end")),
-    };
+    let keys = Keys::from_range(v1::KeyRange { key, prefix, start, end })?;
     Ok((keys, WatchOptions { position, changes_only, keys_only, touches }))
 }

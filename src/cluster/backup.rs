@@ -17,7 +17,7 @@ use crate::proto::v1::PartitionState;
 use crate::replicas::{ClusterView, Local, refused, why_closed};
 use crate::request::Deadline;
 use crate::router::Router;
-use crate::runtime::{self, unix_ms};
+use crate::runtime::unix_ms;
 use crate::types::PartitionId;
 use rushkv_protocol::write::effect::revision_after_loss;
 
@@ -92,10 +92,7 @@ impl Backups {
                 "the partitions are still counting or removing moved records after the recovery",
             ));
         }
-        // The task releases the writes even if the caller disconnects.
-        let (router, generations) = (self.router.clone(), metadata.generations());
-        let cut = runtime::spawn(async move { router.copies.cut(&generations).await });
-        let (partitions, at_unix_ms) = cut.await.map_err(refused)??;
+        let (partitions, at_unix_ms) = self.router.copies.cut(&metadata.generations(), deadline).await?;
         Ok(Cut { metadata, partitions, at_unix_ms })
     }
 

@@ -48,6 +48,7 @@ pub(crate) struct Gauges {
     impaired: IntGauge,
     damaged: IntGauge,
     halted: IntGauge,
+    snapshots: IntGauge,
     intents: IntGauge,
     decisions: IntGauge,
     oldest_lock: IntGauge,
@@ -138,6 +139,7 @@ teams: teams::TeamGauges::register(registry)?,
                 "Partitions with a replica on this node that are halted because their replicas differ and \
                  no majority agrees.",
             )?,
+            snapshots: gauge("rushkv_node_open_snapshots", "Snapshots of clients that are open on this node.")?,
             intents: gauge(
                 "rushkv_transaction_intents",
                 "Prepared parts of transactions in the partitions that this node leads. Each locks its tags.",
@@ -242,6 +244,7 @@ teams: teams::TeamGauges::register(registry)?,
             replica.totals.is_halted() && replica.group.damage().is_none()
         };
         set(&self.halted, replicas.iter().filter(|(_, replica)| halted(replica)).count() as u64);
+        set(&self.snapshots, node.replicas.snapshots.count() as u64);
         let led = replicas.iter().filter(|(_, replica)| replica.group.leads());
         let pending = led.map(|(_, replica)| &replica.pending);
         set(&self.intents, pending.clone().map(|pending| pending.locks.count() as u64).sum());

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use super::{PeerRequest, Peers};
 use crate::budget::{Call, User, UserHash, hash_of};
 use crate::error::{Error, Reason, Refusal, Result};
+use crate::kv::txn::snapshot::Reading;
+use crate::kv::txn::steps::Step;
 use crate::meta::Login;
 use crate::runtime::unix_ms;
 
@@ -34,7 +36,13 @@ impl Peers {
     pub(super) fn users_revision_for(&self, request: &PeerRequest, call: &Call) -> Result<u64> {
         match (self.authorize_again(call)?, request) {
             // The changes go to many users, whose streams end when this node learns that it lacks a revocation.
-            (0, PeerRequest::Feed(_) | PeerRequest::Cut(_)) => Ok(self.tokens.borrow().users().revision),
+            (0, PeerRequest::Feed(_) | PeerRequest::State { .. }) => {
+                Ok(self.tokens.borrow().users().revision)
+            }
+            // A cut contains this node's copy of the users.
+            (0, PeerRequest::Step { step: Step::Open(open), .. }) if open.reading == Reading::State => {
+                Ok(self.tokens.borrow().users().revision)
+            }
             (revision, _) => Ok(revision),
         }
     }

@@ -14,6 +14,7 @@ use crate::proto::v1;
 use crate::proto::v1::peer_reply::Outcome;
 use crate::replicas::Confirmed;
 use crate::replicas::quotas::UsageReport;
+use crate::replicas::snapshots::PinnedRecord;
 use crate::request::{FeedResponse, ScanPage};
 use crate::types::PartitionId;
 use crate::waits::{Wait, Waits};
@@ -41,8 +42,8 @@ macro_rules! responses {
 
 responses! {
     encode, |bytes: Bytes| decode("response", &bytes);
-    (), u128, Bytes, kv::Outcome, Vec<Option<Record>>, ScanPage, Answer, FeedResponse, kv::feed::Read, Confirmed,
-    UsageReport
+    (), bool, u128, Bytes, kv::Outcome, Vec<Option<Record>>, Vec<PinnedRecord>, ScanPage, Answer, FeedResponse,
+    kv::feed::Read, Confirmed, UsageReport
 }
 
 // These consist of messages of the public API, and keep their encoding.

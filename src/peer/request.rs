@@ -13,13 +13,16 @@ use crate::budget::allowance::Allowance;
 use crate::budget::forward_limit::Lane;
 use crate::budget::{UserHash, work};
 use crate::error::Result;
+use crate::kv::txn::snapshot::Reading;
 use crate::kv::txn::steps::Step;
 use crate::kv::{Txn, Write};
 use crate::limits::{
     BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, PARTITIONS_MAX, bounded_list, check_key, check_size,
 };
 use crate::meta::Generations;
-use crate::request::{Attempt, BackfillRequest, Consistency, CutRequest, FeedRequest, ScanQuery};
+use crate::request::{
+    Attempt, BackfillRequest, Consistency, FeedRequest, KeepSnapshot, ScanQuery, SnapshotId,
+};
 use crate::transport::Kind;
 use crate::types::{GroupId, PartitionId, ReplicaId};
 
@@ -56,7 +59,7 @@ pub enum PeerRequest {
         keys: Vec<Bytes>,
         consistency: Consistency,
     },
-    /// Returns one `ScanPage` from these partitions.
+    /// Returns one `ScanPage` from these partitions, or from the node's pins of a snapshot.
     Scan {
         partitions: Generations,
         query: Box<ScanQuery>,
@@ -76,11 +79,24 @@ pub enum PeerRequest {
     Feed(Box<FeedRequest>),
     /// Returns a `Read` from the recent changes that any replica has in memory.
     Backfill(BackfillRequest),
-    /// Runs one round of a backup's consistent cut, and returns the `PartitionState`.
-    Cut(CutRequest),
+    /// Returns the `PartitionState`.
+    State {
+        partition: PartitionId,
+        generation: u64,
+    },
     /// Returns the `Confirmed` members of the group.
     Membership(GroupId),
     Node(NodeRequest),
+    /// To a node with pins of the snapshot. Returns whether it has all of them.
+    KeepSnapshot(KeepSnapshot),
+    /// To a node with pins of the snapshot. Returns a `PinnedRecord` for as many keys as fit into a message.
+    GetPinned {
+        id: SnapshotId,
+        #[borsh(deserialize_with = "bounded_list::<BATCH_OPERATIONS_MAX, _>")]
+        keys: Vec<Bytes>,
+    },
+    /// To any node. Removes the pins of the snapshot with this number.
+    CloseSnapshot(u64),
 }
 
 /// A request for the parts above the router. `node.rs` has the handlers.
@@ -168,15 +184,22 @@ impl PeerRequest {
                 let (kind, records) = match step {
                     // A second Prepare would wait for the lock of the first, or commit again after its Finish.
                     Step::Prepare(prepare) => (Write, records_of(&prepare.slice)),
-                    Step::Read(slice) => (Read, records_of(slice)),
-                    Step::Finish(_) | Step::Ask(_) | Step::Validate(_) => (Read, Records::None),
+                    Step::Open(open) => match &open.reading {
+                        Reading::Slice(slice) => (Read, records_of(slice)),
+                        Reading::Pin(_) | Reading::State => (Read, Records::None),
+                    },
+                    Step::Finish(_) | Step::Ask(_) | Step::Validate(_) | Step::Poll(_) | Step::Release(_) => {
+                        (Read, Records::None)
+                    }
                 };
                 // The calls that a shutdown waits for may need their locks released.
                 row(kind, Lane::Step, *partition, records, Serves)
             }
             Self::Feed(feed) => row(Read, Batch, feed.partition, Records::Page, Refuses),
             Self::Backfill(backfill) => row(Read, Batch, backfill.partition, Records::Page, Refuses),
-            Self::Cut(cut) => row(Read, Batch, cut.partition, Records::None, Refuses),
+            Self::State { partition, .. } => row(Read, Batch, *partition, Records::None, Refuses),
+            Self::GetPinned { .. } => row(Read, Batch, any, Records::Page, Waits),
+            Self::KeepSnapshot(_) | Self::CloseSnapshot(_) => row(Read, Batch, any, Records::None, Refuses),
             Self::Membership(_)
             | Self::Node(NodeRequest::Describe | NodeRequest::Usage | NodeRequest::Top) => {
                 row(Read, Batch, any, Records::None, Serves)
@@ -193,7 +216,9 @@ impl PeerRequest {
     /// Checks the limits that the entry point checks for clients. The replicas check all writes and steps themselves.
     pub fn check(&self) -> Result<()> {
         match self {
-            Self::Get { keys, .. } => keys.iter().try_for_each(|key| check_key(key)),
+            Self::Get { keys, .. } | Self::GetPinned { keys, .. } => {
+                keys.iter().try_for_each(|key| check_key(key))
+            }
             Self::Scan { partitions, query } => {
                 check_size("the scan has", partitions.len(), PARTITIONS_MAX as usize, "partitions")?;
                 // A bound may be the successor of a key, and thus one byte longer than the longest key.
@@ -208,7 +233,9 @@ impl PeerRequest {
             | Self::Step { .. }
             | Self::Feed(_)
             | Self::Backfill(_)
-            | Self::Cut(_)
+            | Self::State { .. }
+            | Self::KeepSnapshot(_)
+            | Self::CloseSnapshot(_)
             | Self::Membership(_)
             | Self::Node(_) => Ok(()),
         }

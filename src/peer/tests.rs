@@ -41,7 +41,7 @@ fn the_format_of_replies_never_changes() {
         round_trip(Ok(vec![None, Some(record.clone())])),
         round_trip(Ok(ScanPage { records: vec![("k".into(), record)], more: true })),
         round_trip(Ok(Answer::Fates(vec![None, Some(Fate::Commit { succeeded: true }), Some(Fate::Abort)]))),
-        round_trip(Ok(Answer::Conflict)),
+        round_trip(Ok(Answer::Valid(false))),
         round_trip(Ok(FeedResponse { read, generation: 2, time: 3, blocked: Vec::new() })),
         round_trip(Ok(Read::Gap { revision: 1 })),
         round_trip(Ok(Confirmed { members: vec![ReplicaId(1)], term: 2, index: 3 })),
@@ -52,6 +52,7 @@ fn the_format_of_replies_never_changes() {
         Refusal::ReadLimit,
         Refusal::NeedsRoom { bytes: 2 },
         Refusal::UsersOutdated { revision: 3 },
+        Refusal::KeptAlive,
     ];
     assert_each_variant(&refusals);
     let mut error = Error::new(Reason::Moved, "m").with("partition", 4);
@@ -111,8 +112,7 @@ async fn a_prepare_waits_no_longer_for_an_allowance_than_for_a_lock() {
         std::future::pending::<Result<()>>().await
     });
     let slice = Arc::new(Txn::default().then(Op::Get("k".into())));
-    let prepare =
-        Prepare { attempt: AttemptId::default(), home: PartitionId(0), slice, patience_ms: 10, age_ms: 0 };
+    let prepare = Prepare { patience_ms: 10, ..Prepare::new(AttemptId::default(), PartitionId(0), slice) };
     let request = PeerRequest::Step { partition: PartitionId(1), step: Step::Prepare(prepare) };
     let error = tokio::select! {
         biased;

@@ -244,8 +244,10 @@ impl Reader<'_> {
                 self.confirm(&Vec::from_iter(copied.chain([rest.clone()]))).await?
             };
         let permit = self.replicas.work.wait_for_turn(Kind::Scan, costs::PAGE, self.call).await?;
-        let (view, mut index) =
-            self.replicas.leader_view(self.partition, self.replica, self.call.deadline).await?;
+        let (view, mut index) = self
+            .replicas
+            .leader_view(self.partition, self.replica, |index| index, self.call.deadline)
+            .await?;
         if injected!(LateViewRevision) {
             self.confirm(&[]).await?;
             index = self.replica.feed.newest();
@@ -283,7 +285,10 @@ impl Reader<'_> {
             read => return Ok(read),
         };
         let permit = self.replicas.work.wait_for_turn(Kind::Scan, costs::PAGE, self.call).await?;
-        let (view, _) = self.replicas.leader_view(self.partition, self.replica, self.call.deadline).await?;
+        let (view, _) = self
+            .replicas
+            .leader_view(self.partition, self.replica, |index| index, self.call.deadline)
+            .await?;
         let lacking = batch.changes.iter().filter(|change| lacks_value(change, detail));
         let split_off = self.split_off(lacking.map(|change| &change.key[..]));
         let read = move |view: &KeyspaceView| {

@@ -71,6 +71,8 @@ pub struct Memory {
     pub scans_max: usize,
     /// The [budget](crate::budget::work) for reads and writes that cost more than their requests.
     pub work_bytes: usize,
+    /// Maximum size of the overwritten records that snapshots keep.
+    pub snapshot_bytes: usize,
 }
 
 impl Memory {
@@ -112,6 +114,7 @@ impl Memory {
             response_bytes_max: RESPONSE_BYTES_MAX.min(request_bytes),
             scans_max: SCANS_MAX.min((reduced / MIB) as usize),
             work_bytes: share(4, 128) as usize,
+            snapshot_bytes: (reduced / 8) as usize,
         }
     }
 

@@ -1,14 +1,12 @@
 //! What this node holds: its open replicas, its view of the cluster, and its disk. Everything here is local, and never
 //! calls another node. A call for a partition that this node does not lead fails, and the router tries elsewhere.
 
-mod barrier;
 mod call_rate;
 pub mod checkpoints;
 pub mod clock;
 mod cluster_view;
 mod copy_rate;
 mod costs;
-mod cut;
 pub mod disk_space;
 pub mod feed;
 pub mod identity;
@@ -23,12 +21,14 @@ pub mod requests;
 mod saved_feed;
 mod scan;
 pub mod scrub_requests;
+pub mod snapshots;
+mod state;
 mod txn;
 pub mod witness;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -76,7 +76,8 @@ pub struct LocalReplica {
     /// The locks and the decisions of transactions.
     pub pending: Arc<kv::txn::Pending>,
     pub feed: Arc<kv::feed::Ring>,
-    pub barrier: barrier::Barrier,
+    /// How long the last proposal has taken, without its wait for locks.
+    commit_ms: AtomicU32,
     pub calls: call_rate::CallRate,
     /// Why the split that this replica drives does not continue. Empty if it does.
     pub split_problem: Mutex<String>,
@@ -92,7 +93,7 @@ impl LocalReplica {
             pending: totals.pending.clone(),
             totals,
             feed,
-            barrier: barrier::Barrier::default(),
+            commit_ms: AtomicU32::new(0),
             calls: call_rate::CallRate::default(),
             split_problem: Mutex::default(),
             read_failure: Mutex::default(),
@@ -173,6 +174,7 @@ pub struct Replicas {
     /// Set if a transaction had to step over the tombstones that only a checkpoint removes.
     wants_checkpoint: AtomicBool,
     slow_pages: old_values::SlowPages,
+    pub(crate) snapshots: snapshots::Snapshots,
     pub(crate) copy_rate: CopyRate,
     pub(crate) scrub_requests: ScrubRequests,
 }
@@ -193,6 +195,7 @@ impl Replicas {
             readers: raft::Readers::default(),
             wants_checkpoint: AtomicBool::new(false),
             slow_pages: old_values::SlowPages::default(),
+            snapshots: snapshots::Snapshots::new(memory.snapshot_bytes),
             feed_memory: kv::feed::FeedMemory::new(memory.feed_bytes),
             memory,
             wal,

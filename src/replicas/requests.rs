@@ -1,5 +1,7 @@
 //! Makes one attempt at a call, using this node's replicas.
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -181,6 +183,7 @@ impl Replicas {
         // The log's disk and the other replicas work concurrently. While the disk is slow, it gets the blame.
         let unlocked =
             (took.as_millis() as u32).saturating_sub(call.waits.get(Wait::Lock).wrapping_sub(lock_before));
+        replica.commit_ms.store(unlocked, Ordering::Relaxed);
         let disk = unlocked.min(self.wal.slow_disk_ms().saturating_sub(disk_before) as u32);
         call.waits.add(Wait::Disk, disk);
         call.waits.add(Wait::Replication, unlocked - disk);
@@ -245,14 +248,15 @@ impl Replicas {
         }
     }
 
-    /// Opens a view of a partition that this node leads, and returns the index of the last entry in it.
-    pub(crate) async fn leader_view(
+    /// Opens a view of a partition that this node leads, and calls `look` as [`Group::view`] does.
+    pub(crate) async fn leader_view<T: Send + 'static>(
         &self,
         partition: PartitionId,
         replica: &Replica,
+        look: impl FnOnce(u64) -> T + Send + 'static,
         deadline: Deadline,
-    ) -> Result<(KeyspaceView, u64)> {
-        let view = replica.group.view(deadline).await.filter(|_| replica.group.leads());
+    ) -> Result<(KeyspaceView, T)> {
+        let view = replica.group.view(look, deadline).await.filter(|_| replica.group.leads());
         view.ok_or_else(|| self.view.no_leader(partition.group()))?
             .map_err(|error| self.read_error(partition, &error.into()))
     }

@@ -1,4 +1,4 @@
-//! Reads one page of a scan from this node's replicas, by merging one view of each partition.
+//! Reads one page of a scan from this node's replicas, by merging one view of each partition, or one pin.
 
 use std::collections::BinaryHeap;
 use std::ops::Bound;
@@ -10,16 +10,17 @@ use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
 use super::requests::with_partition;
+use super::snapshots::OpenPin;
 use super::txn::Cleared;
 use super::{Replica, Replicas, costs};
 use crate::budget::Call;
 use crate::budget::work::Kind;
-use crate::error::{Error, Reason, Result};
-use crate::kv::txn::{Frozen, Wanted};
+use crate::error::{Error, Reason, Result, invalid};
+use crate::kv::txn::Wanted;
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
 use crate::raft::{Keyspace, KeyspaceView};
-use crate::request::{Consistency, ScanPage, ScanQuery};
+use crate::request::{Consistency, ScanPage, ScanQuery, SnapshotId};
 use crate::storage::{self, Order};
 use crate::types::PartitionId;
 use crate::waits::Wait;
@@ -44,11 +45,14 @@ impl Replicas {
         call: &Call,
     ) -> Result<ScanPage> {
         for _ in 0..VIEW_ATTEMPTS {
-            let sources = partitions.iter().map(|(&partition, &generation)| {
+            let current = partitions.iter().map(|(&partition, &generation)| {
                 Source::await_readable(self, partition, generation, query, call)
                     .map_err(move |error| with_partition(error, partition))
             });
-            let sources: Arc<[Source]> = try_join_all(sources).await?.into();
+            let sources: Arc<[Source]> = match &query.snapshot {
+                Some(id) => self.pinned_sources(id, query, call)?.into(),
+                None => try_join_all(current).await?.into(),
+            };
             // The merge holds the next record of each partition.
             let large = sources.iter().filter(|source| source.replica.has_large_values()).count();
             let permit =
@@ -61,21 +65,43 @@ impl Replicas {
             let started = Instant::now();
             let page = call.waits.during(Wait::Disk, permit.run(read)).await?;
             self.slow_pages.note_page(page.as_ref().map_or(0, |page| page.records.len()), started.elapsed());
-            let (partition, error) = match page {
+            return match page {
                 Err((_, kv::StateError::Storage(storage::Error::ViewExpired { .. }))) => continue,
-                Err((partition, error)) => (partition, self.read_error(partition, &error)),
-                // Check the ranges after the read, because a partition may delete the records of keys that it no longer holds.
-                Ok(page) => match sources.iter().find(|source| source.has_moved()) {
-                    Some(moved) => (moved.partition, self.view.moved_error(moved.partition, [].iter())),
-                    None => return Ok(page),
-                },
+                Err((partition, error)) => Err(with_partition(self.read_error(partition, &error), partition)),
+                Ok(page) => sources.iter().try_for_each(|source| self.check_source(source)).map(|()| page),
             };
-            return Err(with_partition(error, partition));
         }
         Err(Error::new(
             Reason::Overloaded,
             "the view of the scan expired repeatedly because of heavy writes; request smaller pages",
         ))
+    }
+
+    fn pinned_sources(&self, id: &SnapshotId, query: &ScanQuery, call: &Call) -> Result<Vec<Source>> {
+        let pins = self.open_pins(id, call)?;
+        if pins.first().is_some_and(|open| !open.pin.scope().covers(&query.keys())) {
+            return invalid(format!("the snapshot does not contain {}; open one that does", query.keys()));
+        }
+        let source = |open: OpenPin| Source {
+            partition: open.partition,
+            replica: open.replica.clone(),
+            keyspace: open.keyspace.clone(),
+            state: State::Pinned(open),
+        };
+        Ok(pins.into_iter().map(source).collect())
+    }
+
+    /// Checks a source after the read, because a partition may delete the records of keys that it no longer holds.
+    fn check_source(&self, Source { partition, replica, state, .. }: &Source) -> Result<()> {
+        match state {
+            State::Pinned(open) => self.check_pin(open),
+            State::Current { range, .. } => {
+                match replica.totals.assignment().is_some_and(|now| now.generation == range.generation) {
+                    true => Ok(()),
+                    false => Err(with_partition(self.view.moved_error(*partition, [].iter()), *partition)),
+                }
+            }
+        }
     }
 }
 
@@ -84,9 +110,16 @@ struct Source {
     partition: PartitionId,
     replica: Replica,
     keyspace: Keyspace,
-    range: kv::Assignment,
-    cleared: Cleared,
+    state: State,
 }
+
+/// Which state of a partition a page shows.
+enum State {
+    Current { range: kv::Assignment, cleared: Cleared },
+    Pinned(OpenPin),
+}
+
+type Records<'a> = Box<dyn Iterator<Item = std::result::Result<(Bytes, kv::Record), kv::StateError>> + 'a>;
 
 impl Source {
     /// Waits until the partition can be read at the consistency of the query.
@@ -102,10 +135,7 @@ impl Source {
         replicas.check_complete(partition, &replica)?;
         let range = replica.totals.assignment().filter(|range| range.generation == generation);
         let range = range.ok_or_else(|| replicas.view.moved_error(partition, [].iter()))?;
-        let keys = [kv::Keys {
-            start: query.start.clone().unwrap_or_default(),
-            end: query.end.clone().unwrap_or_default(),
-        }];
+        let keys = [query.keys()];
         let cleared = match query.consistency {
             Consistency::Linearizable => {
                 let _waiting = call.waits.begin(Wait::Lock);
@@ -115,17 +145,27 @@ impl Source {
             }
             Consistency::Stale => Cleared::default(),
         };
-        Ok(Source { partition, replica, keyspace, range, cleared })
+        Ok(Source { partition, replica, keyspace, state: State::Current { range, cleared } })
     }
 
-    fn has_moved(&self) -> bool {
-        self.replica.totals.assignment().is_none_or(|now| now.generation != self.range.generation)
-    }
-
-    fn open(&self) -> std::result::Result<(KeyspaceView, Frozen), kv::StateError> {
-        let view = self.keyspace.view()?;
-        let frozen = self.cleared.frozen_in(&view)?;
-        Ok((view, frozen))
+    /// Iterates over the records in a range. `view` must have been opened after this source.
+    fn records<'a>(
+        &'a self,
+        view: &'a KeyspaceView,
+        keys: &'a kv::Keys,
+        order: Order,
+    ) -> std::result::Result<Records<'a>, kv::StateError> {
+        let (range, cleared) = match &self.state {
+            State::Pinned(open) => return Ok(Box::new(open.pin.scan(view, keys, order))),
+            State::Current { range, cleared } => (range, cleared),
+        };
+        let end = if keys.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(keys.end.clone()) };
+        let records =
+            kv::scan(view, (Bound::Included(keys.start.clone()), end), order, cleared.frozen_in(view)?);
+        // After a split, the partition has records of the other half for a while.
+        let is_own =
+            |key: &Bytes| range.contains(placement::hash(key)) || runtime::injected!(ScanNotFiltered);
+        Ok(Box::new(records.filter(move |record| record.as_ref().map_or(true, |(key, _)| is_own(key)))))
     }
 }
 
@@ -134,20 +174,15 @@ fn scan_page(
     partitions: &[Source],
     query: &ScanQuery,
 ) -> std::result::Result<ScanPage, (PartitionId, kv::StateError)> {
-    let views = partitions.iter().map(|source| source.open().map_err(|error| (source.partition, error)));
-    let views = views.collect::<std::result::Result<Vec<_>, _>>()?;
-    let start = query.start.clone().map_or(Bound::Unbounded, Bound::Included);
-    let end = query.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
+    let open = |source: &Source| source.keyspace.view().map_err(|error| (source.partition, error.into()));
+    let views = partitions.iter().map(open).collect::<std::result::Result<Vec<_>, _>>()?;
+    let keys = query.keys();
     let order = if query.reverse { Order::Descending } else { Order::Ascending };
-    let mut sources: Vec<_> = (views.iter().zip(partitions))
-        .map(|((view, frozen), Source { partition, range, .. })| {
-            // After a split, the partition has records of the other half for a while.
-            let is_own =
-                |key: &Bytes| range.contains(placement::hash(key)) || runtime::injected!(ScanNotFiltered);
-            let records = kv::scan(view, (start.clone(), end.clone()), order, frozen.clone());
-            (*partition, records.filter(move |record| record.as_ref().map_or(true, |(key, _)| is_own(key))))
-        })
-        .collect();
+    let mut sources = Vec::with_capacity(partitions.len());
+    for (source, view) in partitions.iter().zip(&views) {
+        let records = source.records(view, &keys, order).map_err(|error| (source.partition, error))?;
+        sources.push((source.partition, records));
+    }
 
     let mut heads = BinaryHeap::new();
     for (index, (partition, source)) in sources.iter_mut().enumerate() {

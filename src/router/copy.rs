@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::feed::Feeds;
 use super::leaders::Leaders;
+use super::txn::Transactions;
 use super::{PAUSE, is_worth_repeating};
 use crate::budget::Call;
 use crate::error::{Reason, Result};
@@ -28,6 +29,7 @@ pub struct Copies {
     pub(super) peers: Arc<Peers>,
     pub(super) leaders: Arc<Leaders>,
     pub(super) feeds: Arc<Feeds>,
+    pub(super) transactions: Arc<Transactions>,
 }
 
 impl Copies {

@@ -1,10 +1,12 @@
 //! Metrics of routing.
 
-use prometheus::{IntCounter, IntGauge, Registry};
+use prometheus::{Histogram, IntCounter, IntGauge, Registry};
 
 use super::{Target, is_worth_repeating};
 use crate::error::{Reason, Result};
 use crate::registry::RegistryExt as _;
+
+const HOLD_SECONDS: [f64; 10] = [0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 1.024];
 
 /// Counts the reads and writes that this node ran locally, forwarded to another node, or refused, and its transactions
 /// and watches.
@@ -17,6 +19,7 @@ pub(crate) struct Metrics {
     txns: [IntCounter; 3],
     pub txn_attempts: IntCounter,
     pub txn_aborts: IntCounter,
+    pub hold_seconds: Histogram,
     pub watchers: IntGauge,
     pub events: IntCounter,
     pub resets: IntCounter,
@@ -55,6 +58,11 @@ impl Metrics {
             "Attempts that were aborted before their commit, because of a conflict or a failure. The node or the client \
              retries them.",
         )?,
+            hold_seconds: registry.histogram(
+                "rushkv_raft_hold_duration_seconds",
+                "Time for which a snapshot, a transaction that only reads or the cut of a backup holds back writes to its keys.",
+                &HOLD_SECONDS,
+            )?,
             watchers: registry.gauge("rushkv_watchers", "Open watches on this node.")?,
             events: registry.counter("rushkv_watch_events_total", "Records and changes that were sent to watchers.")?,
             resets: registry.counter(

@@ -13,6 +13,7 @@ mod metadata;
 pub mod metrics;
 mod scan;
 pub mod serve;
+mod snapshots;
 mod stale_read;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -44,6 +45,7 @@ use leaders::{CALLS_MAX, Leaders};
 use metadata::MetadataGroup;
 use metrics::Metrics;
 use scan::Scans;
+use snapshots::Snapshots;
 use txn::Transactions;
 use watcher::Watches;
 
@@ -79,6 +81,7 @@ pub struct Router {
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) metadata: Arc<MetadataGroup>,
     pub scans: Scans,
+    pub snapshots: Snapshots,
     pub transactions: Arc<Transactions>,
     pub watches: Arc<Watches>,
     pub(crate) feeds: Arc<Feeds>,
@@ -128,6 +131,13 @@ impl Router {
             metrics: metrics.clone(),
             silent: Default::default(),
         });
+        let snapshots = Snapshots {
+            view: view.clone(),
+            replicas: replicas.clone(),
+            peers: peers.clone(),
+            leaders: leaders.clone(),
+            transactions: transactions.clone(),
+        };
         let watches = Arc::new(Watches {
             view: view.clone(),
             leaders: leaders.clone(),
@@ -143,6 +153,7 @@ impl Router {
             peers: peers.clone(),
             leaders: leaders.clone(),
             feeds: feeds.clone(),
+            transactions: transactions.clone(),
         };
         Ok(Arc::new(Router {
             view,
@@ -151,6 +162,7 @@ impl Router {
             leaders,
             metadata,
             scans,
+            snapshots,
             transactions,
             watches,
             feeds,

@@ -7,6 +7,8 @@
 //! Hashing spreads consecutive keys evenly, so a leader is first asked for little more than its share of the limit. If that
 //! was too little, it is asked again for the whole limit. The new page replaces the first one, so that the records of each
 //! partition come from one view.
+//!
+//! The scan of a snapshot asks the nodes that have its pins, instead of the leaders.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +16,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use rushkv_protocol::Keys;
 use tokio::time::Instant;
 
 use super::leaders::Leaders;
+use super::snapshots::target_of;
 use super::{Target, is_worth_repeating, with_cause};
 use crate::budget::Call;
 use crate::budget::work::{Kind, WorkBudget};
@@ -38,7 +40,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// be created. If the nodes that hold the replicas are down, the caller finds out before its own timeout.
 const STALE_RETRY_TIME: Duration = Duration::from_secs(1);
 
-/// The partitions of a scan that one node probably leads.
+/// The partitions of a scan that one node probably leads. For a snapshot, the node knows them itself.
 struct Part {
     leader: Target,
     partitions: Generations,
@@ -131,6 +133,13 @@ impl Scans {
     }
 
     fn group_by_leader(&self, partitions: Generations, query: &ScanQuery) -> Result<Vec<Part>> {
+        if let Some(id) = &query.snapshot {
+            let share = share_of_limit(query, 1.0 / id.nodes.len() as f64);
+            let part = |node: &_| {
+                Ok(Part { leader: target_of(&self.view, *node)?, partitions: Generations::new(), share })
+            };
+            return id.nodes.iter().map(part).collect();
+        }
         let total = partitions.len();
         let mut by_leader: BTreeMap<Target, Generations> = BTreeMap::new();
         for (partition, generation) in partitions {
@@ -206,7 +215,7 @@ pub(super) fn failed_partitions(partitions: &Generations, error: &Error) -> Vec<
 
 /// Returns the hash of all keys that a scan can find, if they have the same tag.
 fn only_hash(query: &ScanQuery) -> Option<u64> {
-    let keys = Keys { start: query.start.clone()?, end: query.end.clone()? };
+    let keys = query.keys();
     keys.tag().map(|_| placement::hash(&keys.start))
 }
 
@@ -307,6 +316,7 @@ mod tests {
             keys_only: false,
             consistency: Consistency::Linearizable,
             skip: Default::default(),
+            snapshot: None,
         }
     }
 

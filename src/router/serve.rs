@@ -128,7 +128,19 @@ impl PeerService {
             }),
             PeerRequest::Feed(request) => boxed(replicas.feed_local(*request, call)),
             PeerRequest::Backfill(request) => boxed(async move { replicas.backfill_local(request) }),
-            PeerRequest::Cut(request) => boxed(replicas.cut_local(request, call.deadline)),
+            PeerRequest::State { partition, generation } => {
+                boxed(replicas.state_local(partition, generation, call.deadline))
+            }
+            PeerRequest::KeepSnapshot(keep) => {
+                boxed(async move { Ok(replicas.snapshots.keep(call.user.client(), keep)) })
+            }
+            PeerRequest::GetPinned { id, keys } => {
+                boxed(async move { replicas.read_pinned(&id, keys, &call.collecting()).await })
+            }
+            PeerRequest::CloseSnapshot(number) => boxed(async move {
+                replicas.snapshots.close(call.user.client(), number);
+                Ok(())
+            }),
             PeerRequest::Membership(group) => boxed(replicas.confirmed_members(group, call.deadline)),
             PeerRequest::Node(request) => node.handle(request, call.deadline),
         }
@@ -199,7 +211,9 @@ fn boxed<'a, T: Response + 'a>(
 fn overhead_bytes(request: &PeerRequest) -> usize {
     match request {
         PeerRequest::Txn { txn, .. } => TXN_BYTES + txn.accesses().count() * OPERATION_BYTES,
-        PeerRequest::Get { keys, .. } => keys.len() * size_of::<Option<Record>>(),
+        PeerRequest::Get { keys, .. } | PeerRequest::GetPinned { keys, .. } => {
+            keys.len() * size_of::<Option<Record>>()
+        }
         _ => 0,
     }
 }

@@ -201,13 +201,27 @@ async fn a_user_who_fills_the_queue_of_a_group_leaves_room_for_others() {
     let call_of = |user| Call::new(User::Forwarded(user), pools(1 << 30).share(None, None), soon());
     let write =
         async |call: Call| node.router.write(Write::put("k", vec![7; 8000]), None, &call).await.result;
-    let held = replica.group.hold_proposals().await;
+    // The group takes nothing from its queue while this procedure runs.
+    let (resume, resumed) = std::sync::mpsc::channel::<()>();
+    let (started, has_started) = tokio::sync::oneshot::channel();
+    let stall = move |_: &mut crate::raft::Overlay| {
+        let _ = started.send(());
+        let _ = tokio::task::block_in_place(|| resumed.recv());
+        kv::encode_command(&kv::Command::ComputeHash)
+    };
+    let group = replica.group.clone();
+    let stalled = tokio::spawn(async move {
+        let request = kv::encode_command(&kv::Command::ComputeHash);
+        group.propose_request(request, Some(Box::new(stall)), None, Default::default(), soon()).await
+    });
+    has_started.await.unwrap();
     // A cancelled write stays in the queue.
     let refused = (0..5000).find_map(|_| write(call_of(1)).now_or_never());
     assert_eq!(refused.unwrap().unwrap_err().reason, Reason::Overloaded);
-    let release = async { drop(held) };
+    let release = async { drop(resume) };
     let (other, own, ()) = tokio::join!(biased; write(call_of(2)), write(Call::internal(soon())), release);
     assert_eq!([other, own].map(version), [1, 2]);
+    stalled.await.unwrap().unwrap();
     node.shutdown(soon()).await.unwrap();
 }
 

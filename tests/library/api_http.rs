@@ -143,6 +143,8 @@ async fn all_routes_work_as_described() {
         let found = api.post("batch-get", json!({"keys": ["{t}1", "none"]})).await;
         assert_eq!(found["results"], json!([{"record": first["records"][0]}, {"not_found": true}]));
         assert_eq!(watch.next().await["events"][0]["record"]["value"], "é\n\nid: x");
+        let snapshot = api.post("snapshot", json!({"ranges": [{"prefix": "{t}"}]})).await;
+        let snapshot = snapshot["snapshot"].as_str().unwrap();
         let txn = json!({
             "conditions": [{"key": "{t}2", "exists": false}],
             "then": [{"delete": {"key": "{t}1", "precondition": {"etag": first["records"][0]["etag"]}}}, {"add": {"key": "{t}2"}}],
@@ -152,6 +154,12 @@ async fn all_routes_work_as_described() {
             assert_eq!(api.post("txn", txn.clone()).await["succeeded"], succeeded);
         }
         api.post("txn", json!({"then": [{"get": {"key": "only-read"}}]})).await;
+        let old = api.call(200, &format!("GET /v1/kv?prefix=%7Bt%7D&snapshot={snapshot}"), "").await.json();
+        assert_eq!(old["records"][0], first["records"][0]);
+        let get_deleted = format!("GET /v1/value?key=%7Bt%7D1&snapshot={snapshot}");
+        api.call(200, &get_deleted, "").await;
+        api.call(200, &format!("DELETE /v1/snapshot?snapshot={snapshot}"), "").await;
+        api.call(410, &get_deleted, "").await;
         let mut watch =
             api.http.events(&format!("GET /v1/watch?prefix=%7Bt%7D\nLast-Event-ID: {}", watch.last_id)).await;
         let missed = watch.next().await;

@@ -29,7 +29,7 @@ fn absent() -> Option<v1::Precondition> {
 
 async fn get(kv: &mut KvClient<Channel>, key: &str) -> Option<v1::Record> {
     let key = Bytes::copy_from_slice(key.as_bytes());
-    kv.get(v1::GetRequest { key, consistency: 0 }).await.unwrap().into_inner().record
+    kv.get(v1::GetRequest { key, ..Default::default() }).await.unwrap().into_inner().record
 }
 
 async fn scan(kv: &mut KvClient<Channel>, request: v1::ScanRequest) -> Vec<v1::ScanResponse> {
@@ -232,7 +232,7 @@ async fn batch_responses_stay_below_the_message_limit() {
     // Retry keys that did not fit into the response, as a client does.
     while !wanted.is_empty() {
         calls += 1;
-        let request = v1::BatchGetRequest { keys: wanted.clone(), consistency: 0 };
+        let request = v1::BatchGetRequest { keys: wanted.clone(), ..Default::default() };
         let results = kv.batch_get(request).await.unwrap().into_inner().results;
         assert_eq!(results.len(), wanted.len());
         let mut left = Vec::new();

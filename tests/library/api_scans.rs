@@ -47,7 +47,8 @@ async fn a_page_is_full_however_its_keys_are_spread() {
             let bound = Some(keys[at].clone());
             let (start, end) = if reverse { (None, bound) } else { (bound, None) };
             let (consistency, skip) = (Consistency::Linearizable, [].into());
-            let query = ScanQuery { start, end, reverse, limit, keys_only: true, consistency, skip };
+            let query =
+                ScanQuery { start, end, reverse, limit, keys_only: true, consistency, skip, snapshot: None };
             let page = node.router.scans.scan(query, &Call::internal(deadline())).await.unwrap();
 
             let expected: Vec<&Bytes> = match reverse {
@@ -102,6 +103,7 @@ async fn a_scan_of_overwritten_keys_causes_a_flush() {
             keys_only: true,
             consistency,
             skip,
+            snapshot: None,
         };
         node.node.router.scans.scan(query, &Call::internal(until)).await.unwrap();
         assert!(Instant::now() < until, "the memtables still have all old values");

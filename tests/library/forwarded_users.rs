@@ -34,7 +34,16 @@ fn put() -> Write {
 
 fn first_record() -> ScanQuery {
     let (consistency, skip) = (Consistency::Linearizable, [].into());
-    ScanQuery { start: None, end: None, reverse: false, limit: 1, keys_only: false, consistency, skip }
+    ScanQuery {
+        start: None,
+        end: None,
+        reverse: false,
+        limit: 1,
+        keys_only: false,
+        consistency,
+        skip,
+        snapshot: None,
+    }
 }
 
 fn rules() -> Rules {

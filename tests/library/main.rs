@@ -10,6 +10,7 @@ mod api_http;
 mod api_input;
 mod api_kv;
 mod api_scans;
+mod api_snapshots;
 mod api_txn;
 mod api_txn_across;
 mod api_watch;

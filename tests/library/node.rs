@@ -161,7 +161,16 @@ async fn pages_are_in_key_order_in_both_directions() {
                 (Some(last), true) => (Some("k010".into()), Some(last)),
             };
             let (consistency, skip) = (Consistency::Linearizable, BTreeSet::new());
-            let query = ScanQuery { start, end, reverse, limit: 17, keys_only: true, consistency, skip };
+            let query = ScanQuery {
+                start,
+                end,
+                reverse,
+                limit: 17,
+                keys_only: true,
+                consistency,
+                skip,
+                snapshot: None,
+            };
             let page = node.router.scans.scan(query, &Call::internal(soon())).await.unwrap();
             assert!(page.records.len() <= 17);
             seen.extend(page.records.into_iter().map(|(key, _)| key));

@@ -33,7 +33,7 @@ async fn verify_records(daemon: &mut Daemon) {
     let mut client = KvClient::new(daemon.channel());
     for at in 0..RECORDS {
         let key = format!("k{at}").into();
-        let record = client.get(GetRequest { key, consistency: 0 }).await.unwrap().into_inner().record;
+        let record = client.get(GetRequest { key, ..Default::default() }).await.unwrap().into_inner().record;
         assert_eq!(record.expect("the record exists").value, format!("value {at}"));
     }
 }

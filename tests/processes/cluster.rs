@@ -63,7 +63,7 @@ async fn serve_large_values(channels: &[Channel]) {
     let value = "v".repeat(500_000);
     put_until_known(&channels[0], "large", &value).await.unwrap();
     let cluster_id = info(channels[0].clone()).await.unwrap().cluster_id;
-    let get_in_txn = Operation::Get(GetRequest { key: "large".into(), consistency: 0 });
+    let get_in_txn = Operation::Get(GetRequest { key: "large".into(), ..Default::default() });
     let txn = TxnRequest { then: vec![TxnOperation { operation: Some(get_in_txn) }], ..Default::default() };
 
     for channel in channels {
@@ -97,7 +97,7 @@ async fn write_and_return_large_values(channels: &[Channel]) {
     put_until_known(&channels[0], "{t}large", &"v".repeat(500_000)).await.unwrap();
     for counter in ["{t}same-tag", "other-tag"] {
         let add = Operation::Add(AddRequest { key: counter.into(), delta: 1, ..Default::default() });
-        let read = Operation::Get(GetRequest { key: "{t}large".into(), consistency: 0 });
+        let read = Operation::Get(GetRequest { key: "{t}large".into(), ..Default::default() });
         let then = [add, read].map(|operation| TxnOperation { operation: Some(operation) }).to_vec();
         for (node, channel) in channels.iter().enumerate() {
             let txns = (0..PER_NODE).map(|number| {
@@ -342,7 +342,8 @@ mod slow {
         }
         let client = async |channel: &Channel, first| {
             for key in keys.iter().cycle().skip(first).take(16) {
-                let mut request = tonic::Request::new(GetRequest { key: key.clone().into(), consistency: 0 });
+                let mut request =
+                    tonic::Request::new(GetRequest { key: key.clone().into(), ..Default::default() });
                 // A deadlock lasts until the deadline, so this can be long enough for a slow machine.
                 request.set_timeout(Duration::from_secs(30));
                 let response = KvClient::new(channel.clone()).get(request).await.unwrap().into_inner();

@@ -49,6 +49,11 @@ fn a_job_goes_to_one_worker() {
 }
 
 #[test]
+fn a_snapshot_keeps_the_old_balances() {
+    follow(include_str!("../../docs/guides/snapshots.md"));
+}
+
+#[test]
 fn a_service_follows_its_configuration() {
     follow(include_str!("../../docs/guides/watch.md"));
 }

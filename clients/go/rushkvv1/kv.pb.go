@@ -978,9 +978,11 @@ func (x *AddResponse) GetEtag() string {
 }
 
 type GetRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Consistency   Consistency            `protobuf:"varint,2,opt,name=consistency,proto3,enum=rushkv.v1.Consistency" json:"consistency,omitempty"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Key         []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Consistency Consistency            `protobuf:"varint,2,opt,name=consistency,proto3,enum=rushkv.v1.Consistency" json:"consistency,omitempty"`
+	// Read from this snapshot, which must contain the key. Can't be combined with consistency, or used in a transaction.
+	Snapshot      string `protobuf:"bytes,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1027,6 +1029,13 @@ func (x *GetRequest) GetConsistency() Consistency {
 		return x.Consistency
 	}
 	return Consistency_CONSISTENCY_LINEARIZABLE
+}
+
+func (x *GetRequest) GetSnapshot() string {
+	if x != nil {
+		return x.Snapshot
+	}
+	return ""
 }
 
 type GetResponse struct {
@@ -1098,8 +1107,10 @@ type ScanRequest struct {
 	// the partitions whose replicas have not responded. The timeout should therefore be shorter than the time for which
 	// the client waits for a message.
 	MessageTimeoutMs uint32 `protobuf:"varint,10,opt,name=message_timeout_ms,json=messageTimeoutMs,proto3" json:"message_timeout_ms,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Read from this snapshot, which must contain the range. Can't be combined with consistency or skip_partitions.
+	Snapshot      string `protobuf:"bytes,11,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ScanRequest) Reset() {
@@ -1200,6 +1211,13 @@ func (x *ScanRequest) GetMessageTimeoutMs() uint32 {
 		return x.MessageTimeoutMs
 	}
 	return 0
+}
+
+func (x *ScanRequest) GetSnapshot() string {
+	if x != nil {
+		return x.Snapshot
+	}
+	return ""
 }
 
 type ScanResponse struct {
@@ -1691,8 +1709,10 @@ func (x *BatchWriteResponse) GetOutcomes() []*WriteOutcome {
 type BatchGetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Up to 4096 keys.
-	Keys          [][]byte    `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
-	Consistency   Consistency `protobuf:"varint,2,opt,name=consistency,proto3,enum=rushkv.v1.Consistency" json:"consistency,omitempty"`
+	Keys        [][]byte    `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
+	Consistency Consistency `protobuf:"varint,2,opt,name=consistency,proto3,enum=rushkv.v1.Consistency" json:"consistency,omitempty"`
+	// As in GetRequest.
+	Snapshot      string `protobuf:"bytes,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1739,6 +1759,13 @@ func (x *BatchGetRequest) GetConsistency() Consistency {
 		return x.Consistency
 	}
 	return Consistency_CONSISTENCY_LINEARIZABLE
+}
+
+func (x *BatchGetRequest) GetSnapshot() string {
+	if x != nil {
+		return x.Snapshot
+	}
+	return ""
 }
 
 type BatchGetResult struct {
@@ -1903,6 +1930,245 @@ func (x *BatchGetResponse) GetResults() []*BatchGetResult {
 	return nil
 }
 
+// Either a key, or a prefix, or start (inclusive) and end (exclusive). If all are empty, the range has all keys.
+type KeyRange struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Prefix        []byte                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Start         []byte                 `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte                 `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyRange) Reset() {
+	*x = KeyRange{}
+	mi := &file_rushkv_v1_kv_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyRange) ProtoMessage() {}
+
+func (x *KeyRange) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_kv_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyRange.ProtoReflect.Descriptor instead.
+func (*KeyRange) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *KeyRange) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *KeyRange) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *KeyRange) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *KeyRange) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+type OpenSnapshotRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Up to 1024, with a total size of up to 256 KiB. Without any, the snapshot has all keys.
+	Ranges        []*KeyRange `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OpenSnapshotRequest) Reset() {
+	*x = OpenSnapshotRequest{}
+	mi := &file_rushkv_v1_kv_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OpenSnapshotRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OpenSnapshotRequest) ProtoMessage() {}
+
+func (x *OpenSnapshotRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_kv_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OpenSnapshotRequest.ProtoReflect.Descriptor instead.
+func (*OpenSnapshotRequest) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *OpenSnapshotRequest) GetRanges() []*KeyRange {
+	if x != nil {
+		return x.Ranges
+	}
+	return nil
+}
+
+type OpenSnapshotResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Opaque. Only the user who has opened the snapshot can use it.
+	Snapshot      string `protobuf:"bytes,1,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OpenSnapshotResponse) Reset() {
+	*x = OpenSnapshotResponse{}
+	mi := &file_rushkv_v1_kv_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OpenSnapshotResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OpenSnapshotResponse) ProtoMessage() {}
+
+func (x *OpenSnapshotResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_kv_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OpenSnapshotResponse.ProtoReflect.Descriptor instead.
+func (*OpenSnapshotResponse) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *OpenSnapshotResponse) GetSnapshot() string {
+	if x != nil {
+		return x.Snapshot
+	}
+	return ""
+}
+
+type CloseSnapshotRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Snapshot      string                 `protobuf:"bytes,1,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CloseSnapshotRequest) Reset() {
+	*x = CloseSnapshotRequest{}
+	mi := &file_rushkv_v1_kv_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CloseSnapshotRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CloseSnapshotRequest) ProtoMessage() {}
+
+func (x *CloseSnapshotRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_kv_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CloseSnapshotRequest.ProtoReflect.Descriptor instead.
+func (*CloseSnapshotRequest) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *CloseSnapshotRequest) GetSnapshot() string {
+	if x != nil {
+		return x.Snapshot
+	}
+	return ""
+}
+
+type CloseSnapshotResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CloseSnapshotResponse) Reset() {
+	*x = CloseSnapshotResponse{}
+	mi := &file_rushkv_v1_kv_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CloseSnapshotResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CloseSnapshotResponse) ProtoMessage() {}
+
+func (x *CloseSnapshotResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_kv_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CloseSnapshotResponse.ProtoReflect.Descriptor instead.
+func (*CloseSnapshotResponse) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{26}
+}
+
 // A transaction can read 32 ranges, 4096 records and 16 MiB, write 3 MiB and return 3 MiB. Beyond that, it fails with
 // TOO_LARGE.
 type TxnRequest struct {
@@ -1922,7 +2188,7 @@ type TxnRequest struct {
 
 func (x *TxnRequest) Reset() {
 	*x = TxnRequest{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[22]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1934,7 +2200,7 @@ func (x *TxnRequest) String() string {
 func (*TxnRequest) ProtoMessage() {}
 
 func (x *TxnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[22]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1947,7 +2213,7 @@ func (x *TxnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRequest.ProtoReflect.Descriptor instead.
 func (*TxnRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{22}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *TxnRequest) GetConditions() []*Condition {
@@ -2007,7 +2273,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[23]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2019,7 +2285,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[23]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2032,7 +2298,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{23}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Condition) GetKey() []byte {
@@ -2196,7 +2462,7 @@ type Unchanged struct {
 
 func (x *Unchanged) Reset() {
 	*x = Unchanged{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[24]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2208,7 +2474,7 @@ func (x *Unchanged) String() string {
 func (*Unchanged) ProtoMessage() {}
 
 func (x *Unchanged) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[24]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2221,7 +2487,7 @@ func (x *Unchanged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unchanged.ProtoReflect.Descriptor instead.
 func (*Unchanged) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{24}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Unchanged) GetPrefix() []byte {
@@ -2276,7 +2542,7 @@ type TxnOperation struct {
 
 func (x *TxnOperation) Reset() {
 	*x = TxnOperation{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[25]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2288,7 +2554,7 @@ func (x *TxnOperation) String() string {
 func (*TxnOperation) ProtoMessage() {}
 
 func (x *TxnOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[25]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2301,7 +2567,7 @@ func (x *TxnOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnOperation.ProtoReflect.Descriptor instead.
 func (*TxnOperation) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{25}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *TxnOperation) GetOperation() isTxnOperation_Operation {
@@ -2422,7 +2688,7 @@ type TxnScan struct {
 
 func (x *TxnScan) Reset() {
 	*x = TxnScan{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[26]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2434,7 +2700,7 @@ func (x *TxnScan) String() string {
 func (*TxnScan) ProtoMessage() {}
 
 func (x *TxnScan) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[26]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2447,7 +2713,7 @@ func (x *TxnScan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnScan.ProtoReflect.Descriptor instead.
 func (*TxnScan) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{26}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TxnScan) GetPrefix() []byte {
@@ -2504,7 +2770,8 @@ type TxnResponse struct {
 	// The transaction ran, but results is empty. This only happens to a transaction that contains a write and has more than
 	// 1 KiB of results, if it is repeated or if the node has no memory for them.
 	ResultsLost bool `protobuf:"varint,4,opt,name=results_lost,json=resultsLost,proto3" json:"results_lost,omitempty"`
-	// The position of the first condition that does not hold, starting at 0. Not set if all hold.
+	// The position of the first condition that does not hold, starting at 0. Not set if all hold. While other calls write to
+	// the keys, a transaction with several tags and an empty "otherwise" may name a later one that does not hold.
 	FailedCondition *uint32 `protobuf:"varint,5,opt,name=failed_condition,json=failedCondition,proto3,oneof" json:"failed_condition,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -2512,7 +2779,7 @@ type TxnResponse struct {
 
 func (x *TxnResponse) Reset() {
 	*x = TxnResponse{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[27]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2524,7 +2791,7 @@ func (x *TxnResponse) String() string {
 func (*TxnResponse) ProtoMessage() {}
 
 func (x *TxnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[27]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2537,7 +2804,7 @@ func (x *TxnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResponse.ProtoReflect.Descriptor instead.
 func (*TxnResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{27}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *TxnResponse) GetSucceeded() bool {
@@ -2592,7 +2859,7 @@ type TxnResult struct {
 
 func (x *TxnResult) Reset() {
 	*x = TxnResult{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[28]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2604,7 +2871,7 @@ func (x *TxnResult) String() string {
 func (*TxnResult) ProtoMessage() {}
 
 func (x *TxnResult) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[28]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2617,7 +2884,7 @@ func (x *TxnResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResult.ProtoReflect.Descriptor instead.
 func (*TxnResult) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{28}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *TxnResult) GetResult() isTxnResult_Result {
@@ -2743,7 +3010,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[29]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2755,7 +3022,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[29]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2768,7 +3035,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{29}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *WatchRequest) GetKey() []byte {
@@ -2847,7 +3114,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[30]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2859,7 +3126,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[30]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2872,7 +3139,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{30}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *WatchResponse) GetReset_() bool {
@@ -2924,7 +3191,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[31]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2936,7 +3203,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[31]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2949,7 +3216,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{31}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Event) GetKind() EventKind {
@@ -2994,7 +3261,7 @@ type PipelineRequest struct {
 
 func (x *PipelineRequest) Reset() {
 	*x = PipelineRequest{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[32]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3006,7 +3273,7 @@ func (x *PipelineRequest) String() string {
 func (*PipelineRequest) ProtoMessage() {}
 
 func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[32]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3019,7 +3286,7 @@ func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineRequest.ProtoReflect.Descriptor instead.
 func (*PipelineRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{32}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PipelineRequest) GetId() uint64 {
@@ -3160,7 +3427,7 @@ type PipelineResponse struct {
 
 func (x *PipelineResponse) Reset() {
 	*x = PipelineResponse{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[33]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3172,7 +3439,7 @@ func (x *PipelineResponse) String() string {
 func (*PipelineResponse) ProtoMessage() {}
 
 func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[33]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3185,7 +3452,7 @@ func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineResponse.ProtoReflect.Descriptor instead.
 func (*PipelineResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{33}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PipelineResponse) GetId() uint64 {
@@ -3349,7 +3616,7 @@ type LeaderHint struct {
 
 func (x *LeaderHint) Reset() {
 	*x = LeaderHint{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[34]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3361,7 +3628,7 @@ func (x *LeaderHint) String() string {
 func (*LeaderHint) ProtoMessage() {}
 
 func (x *LeaderHint) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[34]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3374,7 +3641,7 @@ func (x *LeaderHint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderHint.ProtoReflect.Descriptor instead.
 func (*LeaderHint) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{34}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *LeaderHint) GetAddress() string {
@@ -3473,13 +3740,14 @@ const file_rushkv_v1_kv_proto_rawDesc = "" +
 	"\x05value\x18\x01 \x01(\x12R\x05value\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1a\n" +
 	"\brevision\x18\x03 \x01(\x04R\brevision\x12\x12\n" +
-	"\x04etag\x18\x04 \x01(\tR\x04etag\"X\n" +
+	"\x04etag\x18\x04 \x01(\tR\x04etag\"t\n" +
 	"\n" +
 	"GetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x128\n" +
-	"\vconsistency\x18\x02 \x01(\x0e2\x16.rushkv.v1.ConsistencyR\vconsistency\"8\n" +
+	"\vconsistency\x18\x02 \x01(\x0e2\x16.rushkv.v1.ConsistencyR\vconsistency\x12\x1a\n" +
+	"\bsnapshot\x18\x03 \x01(\tR\bsnapshot\"8\n" +
 	"\vGetResponse\x12)\n" +
-	"\x06record\x18\x01 \x01(\v2\x11.rushkv.v1.RecordR\x06record\"\xca\x02\n" +
+	"\x06record\x18\x01 \x01(\v2\x11.rushkv.v1.RecordR\x06record\"\xe6\x02\n" +
 	"\vScanRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
@@ -3492,7 +3760,8 @@ const file_rushkv_v1_kv_proto_rawDesc = "" +
 	"\vconsistency\x18\b \x01(\x0e2\x16.rushkv.v1.ConsistencyR\vconsistency\x12'\n" +
 	"\x0fskip_partitions\x18\t \x03(\rR\x0eskipPartitions\x12,\n" +
 	"\x12message_timeout_ms\x18\n" +
-	" \x01(\rR\x10messageTimeoutMs\"Z\n" +
+	" \x01(\rR\x10messageTimeoutMs\x12\x1a\n" +
+	"\bsnapshot\x18\v \x01(\tR\bsnapshot\"Z\n" +
 	"\fScanResponse\x12+\n" +
 	"\arecords\x18\x01 \x03(\v2\x11.rushkv.v1.RecordR\arecords\x12\x1d\n" +
 	"\n" +
@@ -3527,10 +3796,11 @@ const file_rushkv_v1_kv_proto_rawDesc = "" +
 	"request_id\x18\x02 \x01(\fR\trequestId\x12'\n" +
 	"\x0fknown_revisions\x18\x03 \x03(\x04R\x0eknownRevisions\"I\n" +
 	"\x12BatchWriteResponse\x123\n" +
-	"\boutcomes\x18\x01 \x03(\v2\x17.rushkv.v1.WriteOutcomeR\boutcomes\"_\n" +
+	"\boutcomes\x18\x01 \x03(\v2\x17.rushkv.v1.WriteOutcomeR\boutcomes\"{\n" +
 	"\x0fBatchGetRequest\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\fR\x04keys\x128\n" +
-	"\vconsistency\x18\x02 \x01(\x0e2\x16.rushkv.v1.ConsistencyR\vconsistency\"\xb6\x01\n" +
+	"\vconsistency\x18\x02 \x01(\x0e2\x16.rushkv.v1.ConsistencyR\vconsistency\x12\x1a\n" +
+	"\bsnapshot\x18\x03 \x01(\tR\bsnapshot\"\xb6\x01\n" +
 	"\x0eBatchGetResult\x12+\n" +
 	"\x06record\x18\x01 \x01(\v2\x11.rushkv.v1.RecordH\x00R\x06record\x12\x1d\n" +
 	"\tnot_found\x18\x02 \x01(\bH\x00R\bnotFound\x121\n" +
@@ -3538,7 +3808,19 @@ const file_rushkv_v1_kv_proto_rawDesc = "" +
 	"\bnot_read\x18\x04 \x01(\bH\x00R\anotReadB\b\n" +
 	"\x06result\"G\n" +
 	"\x10BatchGetResponse\x123\n" +
-	"\aresults\x18\x01 \x03(\v2\x19.rushkv.v1.BatchGetResultR\aresults\"\xec\x01\n" +
+	"\aresults\x18\x01 \x03(\v2\x19.rushkv.v1.BatchGetResultR\aresults\"\\\n" +
+	"\bKeyRange\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x16\n" +
+	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12\x14\n" +
+	"\x05start\x18\x03 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x04 \x01(\fR\x03end\"B\n" +
+	"\x13OpenSnapshotRequest\x12+\n" +
+	"\x06ranges\x18\x01 \x03(\v2\x13.rushkv.v1.KeyRangeR\x06ranges\"2\n" +
+	"\x14OpenSnapshotResponse\x12\x1a\n" +
+	"\bsnapshot\x18\x01 \x01(\tR\bsnapshot\"2\n" +
+	"\x14CloseSnapshotRequest\x12\x1a\n" +
+	"\bsnapshot\x18\x01 \x01(\tR\bsnapshot\"\x17\n" +
+	"\x15CloseSnapshotResponse\"\xec\x01\n" +
 	"\n" +
 	"TxnRequest\x124\n" +
 	"\n" +
@@ -3654,7 +3936,7 @@ const file_rushkv_v1_kv_proto_rawDesc = "" +
 	"\x0eEVENT_KIND_PUT\x10\x01\x12\x15\n" +
 	"\x11EVENT_KIND_DELETE\x10\x02\x12\x15\n" +
 	"\x11EVENT_KIND_EXPIRE\x10\x03\x12\x14\n" +
-	"\x10EVENT_KIND_TOUCH\x10\x042\xa9\x05\n" +
+	"\x10EVENT_KIND_TOUCH\x10\x042\xce\x06\n" +
 	"\x02Kv\x124\n" +
 	"\x03Put\x12\x15.rushkv.v1.PutRequest\x1a\x16.rushkv.v1.PutResponse\x12=\n" +
 	"\x06Delete\x12\x18.rushkv.v1.DeleteRequest\x1a\x19.rushkv.v1.DeleteResponse\x12:\n" +
@@ -3665,7 +3947,9 @@ const file_rushkv_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"BatchWrite\x12\x1c.rushkv.v1.BatchWriteRequest\x1a\x1d.rushkv.v1.BatchWriteResponse\x12C\n" +
 	"\bBatchGet\x12\x1a.rushkv.v1.BatchGetRequest\x1a\x1b.rushkv.v1.BatchGetResponse\x124\n" +
-	"\x03Txn\x12\x15.rushkv.v1.TxnRequest\x1a\x16.rushkv.v1.TxnResponse\x12<\n" +
+	"\x03Txn\x12\x15.rushkv.v1.TxnRequest\x1a\x16.rushkv.v1.TxnResponse\x12O\n" +
+	"\fOpenSnapshot\x12\x1e.rushkv.v1.OpenSnapshotRequest\x1a\x1f.rushkv.v1.OpenSnapshotResponse\x12R\n" +
+	"\rCloseSnapshot\x12\x1f.rushkv.v1.CloseSnapshotRequest\x1a .rushkv.v1.CloseSnapshotResponse\x12<\n" +
 	"\x05Watch\x12\x17.rushkv.v1.WatchRequest\x1a\x18.rushkv.v1.WatchResponse0\x01\x12G\n" +
 	"\bPipeline\x12\x1a.rushkv.v1.PipelineRequest\x1a\x1b.rushkv.v1.PipelineResponse(\x010\x01BZ\n" +
 	"\x13io.github.rushkv.v1B\aKvProtoP\x01Z,github.com/rushkv/rushkv/clients/go/rushkvv1\xaa\x02\tRushKV.V1b\x06proto3"
@@ -3683,46 +3967,51 @@ func file_rushkv_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_rushkv_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_rushkv_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_rushkv_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_rushkv_v1_kv_proto_goTypes = []any{
-	(Consistency)(0),           // 0: rushkv.v1.Consistency
-	(EventKind)(0),             // 1: rushkv.v1.EventKind
-	(*Precondition)(nil),       // 2: rushkv.v1.Precondition
-	(*Record)(nil),             // 3: rushkv.v1.Record
-	(*PutRequest)(nil),         // 4: rushkv.v1.PutRequest
-	(*PutResponse)(nil),        // 5: rushkv.v1.PutResponse
-	(*DeleteRequest)(nil),      // 6: rushkv.v1.DeleteRequest
-	(*DeleteResponse)(nil),     // 7: rushkv.v1.DeleteResponse
-	(*TouchRequest)(nil),       // 8: rushkv.v1.TouchRequest
-	(*TouchResponse)(nil),      // 9: rushkv.v1.TouchResponse
-	(*AddRequest)(nil),         // 10: rushkv.v1.AddRequest
-	(*AddResponse)(nil),        // 11: rushkv.v1.AddResponse
-	(*GetRequest)(nil),         // 12: rushkv.v1.GetRequest
-	(*GetResponse)(nil),        // 13: rushkv.v1.GetResponse
-	(*ScanRequest)(nil),        // 14: rushkv.v1.ScanRequest
-	(*ScanResponse)(nil),       // 15: rushkv.v1.ScanResponse
-	(*WriteOperation)(nil),     // 16: rushkv.v1.WriteOperation
-	(*WriteOutcome)(nil),       // 17: rushkv.v1.WriteOutcome
-	(*OperationError)(nil),     // 18: rushkv.v1.OperationError
-	(*BatchWriteRequest)(nil),  // 19: rushkv.v1.BatchWriteRequest
-	(*BatchWriteResponse)(nil), // 20: rushkv.v1.BatchWriteResponse
-	(*BatchGetRequest)(nil),    // 21: rushkv.v1.BatchGetRequest
-	(*BatchGetResult)(nil),     // 22: rushkv.v1.BatchGetResult
-	(*BatchGetResponse)(nil),   // 23: rushkv.v1.BatchGetResponse
-	(*TxnRequest)(nil),         // 24: rushkv.v1.TxnRequest
-	(*Condition)(nil),          // 25: rushkv.v1.Condition
-	(*Unchanged)(nil),          // 26: rushkv.v1.Unchanged
-	(*TxnOperation)(nil),       // 27: rushkv.v1.TxnOperation
-	(*TxnScan)(nil),            // 28: rushkv.v1.TxnScan
-	(*TxnResponse)(nil),        // 29: rushkv.v1.TxnResponse
-	(*TxnResult)(nil),          // 30: rushkv.v1.TxnResult
-	(*WatchRequest)(nil),       // 31: rushkv.v1.WatchRequest
-	(*WatchResponse)(nil),      // 32: rushkv.v1.WatchResponse
-	(*Event)(nil),              // 33: rushkv.v1.Event
-	(*PipelineRequest)(nil),    // 34: rushkv.v1.PipelineRequest
-	(*PipelineResponse)(nil),   // 35: rushkv.v1.PipelineResponse
-	(*LeaderHint)(nil),         // 36: rushkv.v1.LeaderHint
-	nil,                        // 37: rushkv.v1.OperationError.MetadataEntry
+	(Consistency)(0),              // 0: rushkv.v1.Consistency
+	(EventKind)(0),                // 1: rushkv.v1.EventKind
+	(*Precondition)(nil),          // 2: rushkv.v1.Precondition
+	(*Record)(nil),                // 3: rushkv.v1.Record
+	(*PutRequest)(nil),            // 4: rushkv.v1.PutRequest
+	(*PutResponse)(nil),           // 5: rushkv.v1.PutResponse
+	(*DeleteRequest)(nil),         // 6: rushkv.v1.DeleteRequest
+	(*DeleteResponse)(nil),        // 7: rushkv.v1.DeleteResponse
+	(*TouchRequest)(nil),          // 8: rushkv.v1.TouchRequest
+	(*TouchResponse)(nil),         // 9: rushkv.v1.TouchResponse
+	(*AddRequest)(nil),            // 10: rushkv.v1.AddRequest
+	(*AddResponse)(nil),           // 11: rushkv.v1.AddResponse
+	(*GetRequest)(nil),            // 12: rushkv.v1.GetRequest
+	(*GetResponse)(nil),           // 13: rushkv.v1.GetResponse
+	(*ScanRequest)(nil),           // 14: rushkv.v1.ScanRequest
+	(*ScanResponse)(nil),          // 15: rushkv.v1.ScanResponse
+	(*WriteOperation)(nil),        // 16: rushkv.v1.WriteOperation
+	(*WriteOutcome)(nil),          // 17: rushkv.v1.WriteOutcome
+	(*OperationError)(nil),        // 18: rushkv.v1.OperationError
+	(*BatchWriteRequest)(nil),     // 19: rushkv.v1.BatchWriteRequest
+	(*BatchWriteResponse)(nil),    // 20: rushkv.v1.BatchWriteResponse
+	(*BatchGetRequest)(nil),       // 21: rushkv.v1.BatchGetRequest
+	(*BatchGetResult)(nil),        // 22: rushkv.v1.BatchGetResult
+	(*BatchGetResponse)(nil),      // 23: rushkv.v1.BatchGetResponse
+	(*KeyRange)(nil),              // 24: rushkv.v1.KeyRange
+	(*OpenSnapshotRequest)(nil),   // 25: rushkv.v1.OpenSnapshotRequest
+	(*OpenSnapshotResponse)(nil),  // 26: rushkv.v1.OpenSnapshotResponse
+	(*CloseSnapshotRequest)(nil),  // 27: rushkv.v1.CloseSnapshotRequest
+	(*CloseSnapshotResponse)(nil), // 28: rushkv.v1.CloseSnapshotResponse
+	(*TxnRequest)(nil),            // 29: rushkv.v1.TxnRequest
+	(*Condition)(nil),             // 30: rushkv.v1.Condition
+	(*Unchanged)(nil),             // 31: rushkv.v1.Unchanged
+	(*TxnOperation)(nil),          // 32: rushkv.v1.TxnOperation
+	(*TxnScan)(nil),               // 33: rushkv.v1.TxnScan
+	(*TxnResponse)(nil),           // 34: rushkv.v1.TxnResponse
+	(*TxnResult)(nil),             // 35: rushkv.v1.TxnResult
+	(*WatchRequest)(nil),          // 36: rushkv.v1.WatchRequest
+	(*WatchResponse)(nil),         // 37: rushkv.v1.WatchResponse
+	(*Event)(nil),                 // 38: rushkv.v1.Event
+	(*PipelineRequest)(nil),       // 39: rushkv.v1.PipelineRequest
+	(*PipelineResponse)(nil),      // 40: rushkv.v1.PipelineResponse
+	(*LeaderHint)(nil),            // 41: rushkv.v1.LeaderHint
+	nil,                           // 42: rushkv.v1.OperationError.MetadataEntry
 }
 var file_rushkv_v1_kv_proto_depIdxs = []int32{
 	2,  // 0: rushkv.v1.PutRequest.precondition:type_name -> rushkv.v1.Precondition
@@ -3742,74 +4031,79 @@ var file_rushkv_v1_kv_proto_depIdxs = []int32{
 	18, // 14: rushkv.v1.WriteOutcome.error:type_name -> rushkv.v1.OperationError
 	9,  // 15: rushkv.v1.WriteOutcome.touch:type_name -> rushkv.v1.TouchResponse
 	11, // 16: rushkv.v1.WriteOutcome.add:type_name -> rushkv.v1.AddResponse
-	37, // 17: rushkv.v1.OperationError.metadata:type_name -> rushkv.v1.OperationError.MetadataEntry
+	42, // 17: rushkv.v1.OperationError.metadata:type_name -> rushkv.v1.OperationError.MetadataEntry
 	16, // 18: rushkv.v1.BatchWriteRequest.operations:type_name -> rushkv.v1.WriteOperation
 	17, // 19: rushkv.v1.BatchWriteResponse.outcomes:type_name -> rushkv.v1.WriteOutcome
 	0,  // 20: rushkv.v1.BatchGetRequest.consistency:type_name -> rushkv.v1.Consistency
 	3,  // 21: rushkv.v1.BatchGetResult.record:type_name -> rushkv.v1.Record
 	18, // 22: rushkv.v1.BatchGetResult.error:type_name -> rushkv.v1.OperationError
 	22, // 23: rushkv.v1.BatchGetResponse.results:type_name -> rushkv.v1.BatchGetResult
-	25, // 24: rushkv.v1.TxnRequest.conditions:type_name -> rushkv.v1.Condition
-	27, // 25: rushkv.v1.TxnRequest.then:type_name -> rushkv.v1.TxnOperation
-	27, // 26: rushkv.v1.TxnRequest.otherwise:type_name -> rushkv.v1.TxnOperation
-	26, // 27: rushkv.v1.Condition.unchanged:type_name -> rushkv.v1.Unchanged
-	4,  // 28: rushkv.v1.TxnOperation.put:type_name -> rushkv.v1.PutRequest
-	6,  // 29: rushkv.v1.TxnOperation.delete:type_name -> rushkv.v1.DeleteRequest
-	8,  // 30: rushkv.v1.TxnOperation.touch:type_name -> rushkv.v1.TouchRequest
-	10, // 31: rushkv.v1.TxnOperation.add:type_name -> rushkv.v1.AddRequest
-	12, // 32: rushkv.v1.TxnOperation.get:type_name -> rushkv.v1.GetRequest
-	28, // 33: rushkv.v1.TxnOperation.scan:type_name -> rushkv.v1.TxnScan
-	30, // 34: rushkv.v1.TxnResponse.results:type_name -> rushkv.v1.TxnResult
-	5,  // 35: rushkv.v1.TxnResult.put:type_name -> rushkv.v1.PutResponse
-	7,  // 36: rushkv.v1.TxnResult.delete:type_name -> rushkv.v1.DeleteResponse
-	9,  // 37: rushkv.v1.TxnResult.touch:type_name -> rushkv.v1.TouchResponse
-	11, // 38: rushkv.v1.TxnResult.add:type_name -> rushkv.v1.AddResponse
-	13, // 39: rushkv.v1.TxnResult.get:type_name -> rushkv.v1.GetResponse
-	15, // 40: rushkv.v1.TxnResult.scan:type_name -> rushkv.v1.ScanResponse
-	33, // 41: rushkv.v1.WatchResponse.events:type_name -> rushkv.v1.Event
-	1,  // 42: rushkv.v1.Event.kind:type_name -> rushkv.v1.EventKind
-	3,  // 43: rushkv.v1.Event.record:type_name -> rushkv.v1.Record
-	4,  // 44: rushkv.v1.PipelineRequest.put:type_name -> rushkv.v1.PutRequest
-	6,  // 45: rushkv.v1.PipelineRequest.delete:type_name -> rushkv.v1.DeleteRequest
-	12, // 46: rushkv.v1.PipelineRequest.get:type_name -> rushkv.v1.GetRequest
-	8,  // 47: rushkv.v1.PipelineRequest.touch:type_name -> rushkv.v1.TouchRequest
-	10, // 48: rushkv.v1.PipelineRequest.add:type_name -> rushkv.v1.AddRequest
-	24, // 49: rushkv.v1.PipelineRequest.txn:type_name -> rushkv.v1.TxnRequest
-	5,  // 50: rushkv.v1.PipelineResponse.put:type_name -> rushkv.v1.PutResponse
-	7,  // 51: rushkv.v1.PipelineResponse.delete:type_name -> rushkv.v1.DeleteResponse
-	13, // 52: rushkv.v1.PipelineResponse.get:type_name -> rushkv.v1.GetResponse
-	18, // 53: rushkv.v1.PipelineResponse.error:type_name -> rushkv.v1.OperationError
-	9,  // 54: rushkv.v1.PipelineResponse.touch:type_name -> rushkv.v1.TouchResponse
-	11, // 55: rushkv.v1.PipelineResponse.add:type_name -> rushkv.v1.AddResponse
-	29, // 56: rushkv.v1.PipelineResponse.txn:type_name -> rushkv.v1.TxnResponse
-	36, // 57: rushkv.v1.PipelineResponse.leader:type_name -> rushkv.v1.LeaderHint
-	4,  // 58: rushkv.v1.Kv.Put:input_type -> rushkv.v1.PutRequest
-	6,  // 59: rushkv.v1.Kv.Delete:input_type -> rushkv.v1.DeleteRequest
-	8,  // 60: rushkv.v1.Kv.Touch:input_type -> rushkv.v1.TouchRequest
-	10, // 61: rushkv.v1.Kv.Add:input_type -> rushkv.v1.AddRequest
-	12, // 62: rushkv.v1.Kv.Get:input_type -> rushkv.v1.GetRequest
-	14, // 63: rushkv.v1.Kv.Scan:input_type -> rushkv.v1.ScanRequest
-	19, // 64: rushkv.v1.Kv.BatchWrite:input_type -> rushkv.v1.BatchWriteRequest
-	21, // 65: rushkv.v1.Kv.BatchGet:input_type -> rushkv.v1.BatchGetRequest
-	24, // 66: rushkv.v1.Kv.Txn:input_type -> rushkv.v1.TxnRequest
-	31, // 67: rushkv.v1.Kv.Watch:input_type -> rushkv.v1.WatchRequest
-	34, // 68: rushkv.v1.Kv.Pipeline:input_type -> rushkv.v1.PipelineRequest
-	5,  // 69: rushkv.v1.Kv.Put:output_type -> rushkv.v1.PutResponse
-	7,  // 70: rushkv.v1.Kv.Delete:output_type -> rushkv.v1.DeleteResponse
-	9,  // 71: rushkv.v1.Kv.Touch:output_type -> rushkv.v1.TouchResponse
-	11, // 72: rushkv.v1.Kv.Add:output_type -> rushkv.v1.AddResponse
-	13, // 73: rushkv.v1.Kv.Get:output_type -> rushkv.v1.GetResponse
-	15, // 74: rushkv.v1.Kv.Scan:output_type -> rushkv.v1.ScanResponse
-	20, // 75: rushkv.v1.Kv.BatchWrite:output_type -> rushkv.v1.BatchWriteResponse
-	23, // 76: rushkv.v1.Kv.BatchGet:output_type -> rushkv.v1.BatchGetResponse
-	29, // 77: rushkv.v1.Kv.Txn:output_type -> rushkv.v1.TxnResponse
-	32, // 78: rushkv.v1.Kv.Watch:output_type -> rushkv.v1.WatchResponse
-	35, // 79: rushkv.v1.Kv.Pipeline:output_type -> rushkv.v1.PipelineResponse
-	69, // [69:80] is the sub-list for method output_type
-	58, // [58:69] is the sub-list for method input_type
-	58, // [58:58] is the sub-list for extension type_name
-	58, // [58:58] is the sub-list for extension extendee
-	0,  // [0:58] is the sub-list for field type_name
+	24, // 24: rushkv.v1.OpenSnapshotRequest.ranges:type_name -> rushkv.v1.KeyRange
+	30, // 25: rushkv.v1.TxnRequest.conditions:type_name -> rushkv.v1.Condition
+	32, // 26: rushkv.v1.TxnRequest.then:type_name -> rushkv.v1.TxnOperation
+	32, // 27: rushkv.v1.TxnRequest.otherwise:type_name -> rushkv.v1.TxnOperation
+	31, // 28: rushkv.v1.Condition.unchanged:type_name -> rushkv.v1.Unchanged
+	4,  // 29: rushkv.v1.TxnOperation.put:type_name -> rushkv.v1.PutRequest
+	6,  // 30: rushkv.v1.TxnOperation.delete:type_name -> rushkv.v1.DeleteRequest
+	8,  // 31: rushkv.v1.TxnOperation.touch:type_name -> rushkv.v1.TouchRequest
+	10, // 32: rushkv.v1.TxnOperation.add:type_name -> rushkv.v1.AddRequest
+	12, // 33: rushkv.v1.TxnOperation.get:type_name -> rushkv.v1.GetRequest
+	33, // 34: rushkv.v1.TxnOperation.scan:type_name -> rushkv.v1.TxnScan
+	35, // 35: rushkv.v1.TxnResponse.results:type_name -> rushkv.v1.TxnResult
+	5,  // 36: rushkv.v1.TxnResult.put:type_name -> rushkv.v1.PutResponse
+	7,  // 37: rushkv.v1.TxnResult.delete:type_name -> rushkv.v1.DeleteResponse
+	9,  // 38: rushkv.v1.TxnResult.touch:type_name -> rushkv.v1.TouchResponse
+	11, // 39: rushkv.v1.TxnResult.add:type_name -> rushkv.v1.AddResponse
+	13, // 40: rushkv.v1.TxnResult.get:type_name -> rushkv.v1.GetResponse
+	15, // 41: rushkv.v1.TxnResult.scan:type_name -> rushkv.v1.ScanResponse
+	38, // 42: rushkv.v1.WatchResponse.events:type_name -> rushkv.v1.Event
+	1,  // 43: rushkv.v1.Event.kind:type_name -> rushkv.v1.EventKind
+	3,  // 44: rushkv.v1.Event.record:type_name -> rushkv.v1.Record
+	4,  // 45: rushkv.v1.PipelineRequest.put:type_name -> rushkv.v1.PutRequest
+	6,  // 46: rushkv.v1.PipelineRequest.delete:type_name -> rushkv.v1.DeleteRequest
+	12, // 47: rushkv.v1.PipelineRequest.get:type_name -> rushkv.v1.GetRequest
+	8,  // 48: rushkv.v1.PipelineRequest.touch:type_name -> rushkv.v1.TouchRequest
+	10, // 49: rushkv.v1.PipelineRequest.add:type_name -> rushkv.v1.AddRequest
+	29, // 50: rushkv.v1.PipelineRequest.txn:type_name -> rushkv.v1.TxnRequest
+	5,  // 51: rushkv.v1.PipelineResponse.put:type_name -> rushkv.v1.PutResponse
+	7,  // 52: rushkv.v1.PipelineResponse.delete:type_name -> rushkv.v1.DeleteResponse
+	13, // 53: rushkv.v1.PipelineResponse.get:type_name -> rushkv.v1.GetResponse
+	18, // 54: rushkv.v1.PipelineResponse.error:type_name -> rushkv.v1.OperationError
+	9,  // 55: rushkv.v1.PipelineResponse.touch:type_name -> rushkv.v1.TouchResponse
+	11, // 56: rushkv.v1.PipelineResponse.add:type_name -> rushkv.v1.AddResponse
+	34, // 57: rushkv.v1.PipelineResponse.txn:type_name -> rushkv.v1.TxnResponse
+	41, // 58: rushkv.v1.PipelineResponse.leader:type_name -> rushkv.v1.LeaderHint
+	4,  // 59: rushkv.v1.Kv.Put:input_type -> rushkv.v1.PutRequest
+	6,  // 60: rushkv.v1.Kv.Delete:input_type -> rushkv.v1.DeleteRequest
+	8,  // 61: rushkv.v1.Kv.Touch:input_type -> rushkv.v1.TouchRequest
+	10, // 62: rushkv.v1.Kv.Add:input_type -> rushkv.v1.AddRequest
+	12, // 63: rushkv.v1.Kv.Get:input_type -> rushkv.v1.GetRequest
+	14, // 64: rushkv.v1.Kv.Scan:input_type -> rushkv.v1.ScanRequest
+	19, // 65: rushkv.v1.Kv.BatchWrite:input_type -> rushkv.v1.BatchWriteRequest
+	21, // 66: rushkv.v1.Kv.BatchGet:input_type -> rushkv.v1.BatchGetRequest
+	29, // 67: rushkv.v1.Kv.Txn:input_type -> rushkv.v1.TxnRequest
+	25, // 68: rushkv.v1.Kv.OpenSnapshot:input_type -> rushkv.v1.OpenSnapshotRequest
+	27, // 69: rushkv.v1.Kv.CloseSnapshot:input_type -> rushkv.v1.CloseSnapshotRequest
+	36, // 70: rushkv.v1.Kv.Watch:input_type -> rushkv.v1.WatchRequest
+	39, // 71: rushkv.v1.Kv.Pipeline:input_type -> rushkv.v1.PipelineRequest
+	5,  // 72: rushkv.v1.Kv.Put:output_type -> rushkv.v1.PutResponse
+	7,  // 73: rushkv.v1.Kv.Delete:output_type -> rushkv.v1.DeleteResponse
+	9,  // 74: rushkv.v1.Kv.Touch:output_type -> rushkv.v1.TouchResponse
+	11, // 75: rushkv.v1.Kv.Add:output_type -> rushkv.v1.AddResponse
+	13, // 76: rushkv.v1.Kv.Get:output_type -> rushkv.v1.GetResponse
+	15, // 77: rushkv.v1.Kv.Scan:output_type -> rushkv.v1.ScanResponse
+	20, // 78: rushkv.v1.Kv.BatchWrite:output_type -> rushkv.v1.BatchWriteResponse
+	23, // 79: rushkv.v1.Kv.BatchGet:output_type -> rushkv.v1.BatchGetResponse
+	34, // 80: rushkv.v1.Kv.Txn:output_type -> rushkv.v1.TxnResponse
+	26, // 81: rushkv.v1.Kv.OpenSnapshot:output_type -> rushkv.v1.OpenSnapshotResponse
+	28, // 82: rushkv.v1.Kv.CloseSnapshot:output_type -> rushkv.v1.CloseSnapshotResponse
+	37, // 83: rushkv.v1.Kv.Watch:output_type -> rushkv.v1.WatchResponse
+	40, // 84: rushkv.v1.Kv.Pipeline:output_type -> rushkv.v1.PipelineResponse
+	72, // [72:85] is the sub-list for method output_type
+	59, // [59:72] is the sub-list for method input_type
+	59, // [59:59] is the sub-list for extension type_name
+	59, // [59:59] is the sub-list for extension extendee
+	0,  // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_rushkv_v1_kv_proto_init() }
@@ -3843,7 +4137,7 @@ func file_rushkv_v1_kv_proto_init() {
 		(*BatchGetResult_Error)(nil),
 		(*BatchGetResult_NotRead)(nil),
 	}
-	file_rushkv_v1_kv_proto_msgTypes[23].OneofWrappers = []any{
+	file_rushkv_v1_kv_proto_msgTypes[28].OneofWrappers = []any{
 		(*Condition_Exists)(nil),
 		(*Condition_Absent)(nil),
 		(*Condition_Etag)(nil),
@@ -3853,7 +4147,7 @@ func file_rushkv_v1_kv_proto_init() {
 		(*Condition_Value)(nil),
 		(*Condition_Unchanged)(nil),
 	}
-	file_rushkv_v1_kv_proto_msgTypes[25].OneofWrappers = []any{
+	file_rushkv_v1_kv_proto_msgTypes[30].OneofWrappers = []any{
 		(*TxnOperation_Put)(nil),
 		(*TxnOperation_Delete)(nil),
 		(*TxnOperation_Touch)(nil),
@@ -3861,8 +4155,8 @@ func file_rushkv_v1_kv_proto_init() {
 		(*TxnOperation_Get)(nil),
 		(*TxnOperation_Scan)(nil),
 	}
-	file_rushkv_v1_kv_proto_msgTypes[27].OneofWrappers = []any{}
-	file_rushkv_v1_kv_proto_msgTypes[28].OneofWrappers = []any{
+	file_rushkv_v1_kv_proto_msgTypes[32].OneofWrappers = []any{}
+	file_rushkv_v1_kv_proto_msgTypes[33].OneofWrappers = []any{
 		(*TxnResult_Put)(nil),
 		(*TxnResult_Delete)(nil),
 		(*TxnResult_Touch)(nil),
@@ -3870,7 +4164,7 @@ func file_rushkv_v1_kv_proto_init() {
 		(*TxnResult_Get)(nil),
 		(*TxnResult_Scan)(nil),
 	}
-	file_rushkv_v1_kv_proto_msgTypes[32].OneofWrappers = []any{
+	file_rushkv_v1_kv_proto_msgTypes[37].OneofWrappers = []any{
 		(*PipelineRequest_Put)(nil),
 		(*PipelineRequest_Delete)(nil),
 		(*PipelineRequest_Get)(nil),
@@ -3878,7 +4172,7 @@ func file_rushkv_v1_kv_proto_init() {
 		(*PipelineRequest_Add)(nil),
 		(*PipelineRequest_Txn)(nil),
 	}
-	file_rushkv_v1_kv_proto_msgTypes[33].OneofWrappers = []any{
+	file_rushkv_v1_kv_proto_msgTypes[38].OneofWrappers = []any{
 		(*PipelineResponse_Put)(nil),
 		(*PipelineResponse_Delete)(nil),
 		(*PipelineResponse_Get)(nil),
@@ -3894,7 +4188,7 @@ func file_rushkv_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_rushkv_v1_kv_proto_rawDesc), len(file_rushkv_v1_kv_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   36,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

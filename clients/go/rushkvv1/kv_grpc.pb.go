@@ -41,17 +41,19 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Kv_Put_FullMethodName        = "/rushkv.v1.Kv/Put"
-	Kv_Delete_FullMethodName     = "/rushkv.v1.Kv/Delete"
-	Kv_Touch_FullMethodName      = "/rushkv.v1.Kv/Touch"
-	Kv_Add_FullMethodName        = "/rushkv.v1.Kv/Add"
-	Kv_Get_FullMethodName        = "/rushkv.v1.Kv/Get"
-	Kv_Scan_FullMethodName       = "/rushkv.v1.Kv/Scan"
-	Kv_BatchWrite_FullMethodName = "/rushkv.v1.Kv/BatchWrite"
-	Kv_BatchGet_FullMethodName   = "/rushkv.v1.Kv/BatchGet"
-	Kv_Txn_FullMethodName        = "/rushkv.v1.Kv/Txn"
-	Kv_Watch_FullMethodName      = "/rushkv.v1.Kv/Watch"
-	Kv_Pipeline_FullMethodName   = "/rushkv.v1.Kv/Pipeline"
+	Kv_Put_FullMethodName           = "/rushkv.v1.Kv/Put"
+	Kv_Delete_FullMethodName        = "/rushkv.v1.Kv/Delete"
+	Kv_Touch_FullMethodName         = "/rushkv.v1.Kv/Touch"
+	Kv_Add_FullMethodName           = "/rushkv.v1.Kv/Add"
+	Kv_Get_FullMethodName           = "/rushkv.v1.Kv/Get"
+	Kv_Scan_FullMethodName          = "/rushkv.v1.Kv/Scan"
+	Kv_BatchWrite_FullMethodName    = "/rushkv.v1.Kv/BatchWrite"
+	Kv_BatchGet_FullMethodName      = "/rushkv.v1.Kv/BatchGet"
+	Kv_Txn_FullMethodName           = "/rushkv.v1.Kv/Txn"
+	Kv_OpenSnapshot_FullMethodName  = "/rushkv.v1.Kv/OpenSnapshot"
+	Kv_CloseSnapshot_FullMethodName = "/rushkv.v1.Kv/CloseSnapshot"
+	Kv_Watch_FullMethodName         = "/rushkv.v1.Kv/Watch"
+	Kv_Pipeline_FullMethodName      = "/rushkv.v1.Kv/Pipeline"
 )
 
 // KvClient is the client API for Kv service.
@@ -72,8 +74,7 @@ type KvClient interface {
 	// Reads a key. If the key does not exist, the response has no record. This is not an error.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
 	// Streams the records of a range in key order. To resume an interrupted stream, pass the page_token of the last
-	// message. A scan is not a snapshot: only the records of one partition within one message come from the same
-	// consistent view.
+	// message. Without a snapshot, only the records of one partition within one message are from the same instant.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ScanResponse], error)
 	// Writes many keys. A batch is not all-or-nothing: every operation has its own outcome, and if the precondition of
 	// one fails, the others still take effect. Only operations on keys with the same tag, such as {user:1}, are promised
@@ -86,6 +87,13 @@ type KvClient interface {
 	// error. If an operation fails, such as an addition to a value that is not a number, the call fails and has no effect.
 	// Each condition, get, scan and add needs the right to read, in both lists.
 	Txn(ctx context.Context, in *TxnRequest, opts ...grpc.CallOption) (*TxnResponse, error)
+	// Keeps some keys readable as they are at one instant during this call. Pass the result to Get, BatchGet and Scan, on
+	// any node. Needs the right to read all these keys. If they keep changing, writes to them wait briefly, usually for a few
+	// milliseconds. A snapshot ends after 30 s without a read, if a node that has it restarts or loses a replica, or if too
+	// many of its records are overwritten. Reads then fail with SNAPSHOT_EXPIRED, and never return newer data.
+	OpenSnapshot(ctx context.Context, in *OpenSnapshotRequest, opts ...grpc.CallOption) (*OpenSnapshotResponse, error)
+	// Ends a snapshot, and frees its memory. Succeeds if it has ended already.
+	CloseSnapshot(ctx context.Context, in *CloseSnapshotRequest, opts ...grpc.CallOption) (*CloseSnapshotResponse, error)
 	// Streams the present records of a key, a prefix or a range, then "synced", and then each change once, or else a
 	// "reset". Changes to keys with the same tag are in order. A Get after an event is never older than the event.
 	// A message arrives at least every 8 s. The stream ends with UNAVAILABLE within 10 s if the node loses contact with a
@@ -206,6 +214,26 @@ func (c *kvClient) Txn(ctx context.Context, in *TxnRequest, opts ...grpc.CallOpt
 	return out, nil
 }
 
+func (c *kvClient) OpenSnapshot(ctx context.Context, in *OpenSnapshotRequest, opts ...grpc.CallOption) (*OpenSnapshotResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(OpenSnapshotResponse)
+	err := c.cc.Invoke(ctx, Kv_OpenSnapshot_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *kvClient) CloseSnapshot(ctx context.Context, in *CloseSnapshotRequest, opts ...grpc.CallOption) (*CloseSnapshotResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CloseSnapshotResponse)
+	err := c.cc.Invoke(ctx, Kv_CloseSnapshot_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *kvClient) Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[1], Kv_Watch_FullMethodName, cOpts...)
@@ -256,8 +284,7 @@ type KvServer interface {
 	// Reads a key. If the key does not exist, the response has no record. This is not an error.
 	Get(context.Context, *GetRequest) (*GetResponse, error)
 	// Streams the records of a range in key order. To resume an interrupted stream, pass the page_token of the last
-	// message. A scan is not a snapshot: only the records of one partition within one message come from the same
-	// consistent view.
+	// message. Without a snapshot, only the records of one partition within one message are from the same instant.
 	Scan(*ScanRequest, grpc.ServerStreamingServer[ScanResponse]) error
 	// Writes many keys. A batch is not all-or-nothing: every operation has its own outcome, and if the precondition of
 	// one fails, the others still take effect. Only operations on keys with the same tag, such as {user:1}, are promised
@@ -270,6 +297,13 @@ type KvServer interface {
 	// error. If an operation fails, such as an addition to a value that is not a number, the call fails and has no effect.
 	// Each condition, get, scan and add needs the right to read, in both lists.
 	Txn(context.Context, *TxnRequest) (*TxnResponse, error)
+	// Keeps some keys readable as they are at one instant during this call. Pass the result to Get, BatchGet and Scan, on
+	// any node. Needs the right to read all these keys. If they keep changing, writes to them wait briefly, usually for a few
+	// milliseconds. A snapshot ends after 30 s without a read, if a node that has it restarts or loses a replica, or if too
+	// many of its records are overwritten. Reads then fail with SNAPSHOT_EXPIRED, and never return newer data.
+	OpenSnapshot(context.Context, *OpenSnapshotRequest) (*OpenSnapshotResponse, error)
+	// Ends a snapshot, and frees its memory. Succeeds if it has ended already.
+	CloseSnapshot(context.Context, *CloseSnapshotRequest) (*CloseSnapshotResponse, error)
 	// Streams the present records of a key, a prefix or a range, then "synced", and then each change once, or else a
 	// "reset". Changes to keys with the same tag are in order. A Get after an event is never older than the event.
 	// A message arrives at least every 8 s. The stream ends with UNAVAILABLE within 10 s if the node loses contact with a
@@ -317,6 +351,12 @@ func (UnimplementedKvServer) BatchGet(context.Context, *BatchGetRequest) (*Batch
 }
 func (UnimplementedKvServer) Txn(context.Context, *TxnRequest) (*TxnResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Txn not implemented")
+}
+func (UnimplementedKvServer) OpenSnapshot(context.Context, *OpenSnapshotRequest) (*OpenSnapshotResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method OpenSnapshot not implemented")
+}
+func (UnimplementedKvServer) CloseSnapshot(context.Context, *CloseSnapshotRequest) (*CloseSnapshotResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CloseSnapshot not implemented")
 }
 func (UnimplementedKvServer) Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
@@ -500,6 +540,42 @@ func _Kv_Txn_Handler(srv interface{}, ctx context.Context, dec func(interface{})
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Kv_OpenSnapshot_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(OpenSnapshotRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KvServer).OpenSnapshot(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Kv_OpenSnapshot_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KvServer).OpenSnapshot(ctx, req.(*OpenSnapshotRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Kv_CloseSnapshot_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CloseSnapshotRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KvServer).CloseSnapshot(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Kv_CloseSnapshot_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KvServer).CloseSnapshot(ctx, req.(*CloseSnapshotRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Kv_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(WatchRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -556,6 +632,14 @@ var Kv_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Txn",
 			Handler:    _Kv_Txn_Handler,
+		},
+		{
+			MethodName: "OpenSnapshot",
+			Handler:    _Kv_OpenSnapshot_Handler,
+		},
+		{
+			MethodName: "CloseSnapshot",
+			Handler:    _Kv_CloseSnapshot_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -17,6 +17,7 @@ use crate::feed::Feed;
 use crate::leases::{Lock, Registration};
 use crate::live_map::LiveMap;
 use crate::operations::{Condition, Op, Range, keys};
+use crate::snapshot::Snapshot;
 use crate::transact::Transact;
 use crate::values::{self, EventFields, Fallible, exception};
 
@@ -120,6 +121,12 @@ impl Client {
                 outcome.results.map(|results| results.into_iter().map(values::op_result).collect::<Vec<_>>());
             Ok((outcome.succeeded, outcome.failed_condition, results))
         })
+    }
+
+    fn snapshot(&self, ranges: Vec<Range>) -> PyResult<Call> {
+        self.call(
+            |client| async move { client.snapshot(ranges.into_iter().map(keys)).await.map(Snapshot::new) },
+        )
     }
 
     fn transact(&self) -> PyResult<Transact> {

@@ -15,6 +15,7 @@ mod leases;
 mod live_map;
 mod operations;
 mod process;
+mod snapshot;
 mod transact;
 mod values;
 
@@ -31,6 +32,7 @@ mod _native {
         live_map::LiveMap,
         operations::{Condition, Op, prefix_range},
         process::after_fork,
+        snapshot::Snapshot,
         transact::{Run, Transact},
         values::Failure,
     };

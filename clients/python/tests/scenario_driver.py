@@ -13,6 +13,7 @@ KINDS = [
     (rushkv.ConditionFailed, "condition"),
     (rushkv.Unavailable, "unavailable"),
     (rushkv.OutcomeUnknown, "unknown"),
+    (rushkv.SnapshotExpired, "expired"),
     (rushkv.WatchReset, "reset"),
     (rushkv.LockLost, "lost"),
     (Exception, "bug"),
@@ -38,11 +39,23 @@ async def run_steps(tx, steps, lock):
     return reads
 
 
+async def audit(snapshot, prefix):
+    scanned = [record async for record in snapshot.scan(prefix)]
+    fetched = await snapshot.get_many(record.key for record in scanned)
+    return [[record.value.decode() for record in scanned], [value.decode() for value in fetched]]
+
+
 async def run(request):
     kv, key, handle = client.with_timeout(request["timeout"]), request.get("key"), request.get("handle")
     match request["op"], handles.get(handle):
-        case "get", _:
-            value = await kv.get(key)
+        case "snapshot", _:
+            handles[handle] = await kv.snapshot(request["prefix"])
+        case "audit", None:
+            return await kv.transact_read_only(lambda snapshot: audit(snapshot, request["prefix"]), request["prefix"])
+        case "audit", snapshot:
+            return await audit(snapshot, request["prefix"])
+        case "get", snapshot:
+            value = await (snapshot or kv).get(key)
             return None if value is None else value.decode()
         case "put", _:
             await kv.put(key, request["value"], ttl=request.get("ttl"))

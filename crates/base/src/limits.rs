@@ -26,6 +26,9 @@ pub const SCAN_MESSAGE_BYTES: usize = 512 * 1024;
 /// Maximum number of records in one message of a scan.
 pub const SCAN_MESSAGE_RECORDS: usize = 1024;
 
+/// Maximum number of open snapshots on a node, of which one user gets three quarters. Each write is compared with all of them.
+pub const SNAPSHOTS_MAX: usize = 256;
+
 /// Maximum number of concurrent HTTP/2 streams per connection.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
 

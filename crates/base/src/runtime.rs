@@ -284,8 +284,6 @@ mod world {
         PositionBeforeEvents,
         /// Leaves the writes of a failed transaction in the draft.
         FailedWritesKept,
-        /// Takes a cut without comparing its two rounds.
-        CutNotCompared,
         /// Lets a late import take effect.
         ImportOrderNotChecked,
         /// Lets records expire while their partition is closed.
@@ -314,8 +312,6 @@ mod world {
         RunningSurvivesTerm,
         /// Deletes a decision before all its intents are finished.
         DecisionDeletedEarly,
-        /// Takes a cut while a transaction is committed, but not finished.
-        CutIgnoresDecisions,
     }
 
     pub fn is_injected(bug: InjectedBug) -> bool {

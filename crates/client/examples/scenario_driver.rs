@@ -9,8 +9,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use rushkv_client::error::{Error, Happened, Reason, Result};
 use rushkv_client::{
-    Client, Keys, Lock, LockOptions, PutOptions, Record, Registration, ScanOptions, Transaction, WATCH_RESET,
-    Watch, WatchOptions, Write,
+    Client, Keys, Lock, LockOptions, PutOptions, Record, Registration, ScanOptions, Snapshot, Transaction,
+    WATCH_RESET, Watch, WatchOptions, Write,
 };
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -21,6 +21,7 @@ const LOST: &str = "lost";
 enum Handle {
     Scan(tokio::sync::Mutex<BoxStream<'static, Result<Record>>>),
     Watch(Box<tokio::sync::Mutex<Watch>>),
+    Snapshot(Snapshot),
     Lock(Lock),
     Registration(Registration),
 }
@@ -67,11 +68,23 @@ impl Request {
 
 async fn run(client: &Client, request: &Request, handles: &Handles) -> Result<Value> {
     let (op, key, value) = (request.text("op"), request.text("key"), request.text("value"));
-    let (number, ttl) = (request.0["handle"].as_i64().unwrap_or_default(), request.time("ttl"));
+    let (number, ttl) = (request.0["handle"].as_i64().unwrap_or(-1), request.time("ttl"));
     let keep = |handle| drop(handles.lock().insert(number, Arc::new(handle)));
     let handle =
         if op == "close" { handles.lock().remove(&number) } else { handles.lock().get(&number).cloned() };
     match (op.as_str(), handle.as_deref()) {
+        ("snapshot", _) => {
+            keep(Handle::Snapshot(client.snapshot([Keys::prefix(request.text("prefix"))]).await?))
+        }
+        ("get", Some(Handle::Snapshot(snapshot))) => {
+            return Ok(json!(snapshot.get(key).await?.map(|record| text(&record.value))));
+        }
+        ("audit", Some(Handle::Snapshot(snapshot))) => return audit(snapshot.clone(), request).await,
+        ("audit", _) => {
+            let ranges = [Keys::prefix(request.text("prefix"))];
+            return client.transact_read_only(ranges, |snapshot| audit(snapshot, request)).await;
+        }
+        ("close", Some(Handle::Snapshot(snapshot))) => snapshot.close().await,
         ("get", _) => return Ok(json!(client.get(key).await?.map(|record| text(&record.value)))),
         ("put", _) => drop(client.put_with(key, value, PutOptions { ttl, ..PutOptions::default() }).await?),
         ("add", _) => return Ok(json!(client.add(key, 1).await?.value)),
@@ -139,6 +152,14 @@ async fn transfer(tx: Transaction, request: &Request) -> Result<()> {
     Ok(())
 }
 
+async fn audit(snapshot: Snapshot, request: &Request) -> Result<Value> {
+    let scanned: Vec<Record> =
+        snapshot.scan(ScanOptions::prefix(request.text("prefix"))).try_collect().await?;
+    let fetched = snapshot.get_many(scanned.iter().map(|record| record.key.clone())).await?;
+    let values = |records: Vec<Record>| Vec::from_iter(records.iter().map(|record| text(&record.value)));
+    Ok(json!([values(scanned), values(fetched.into_iter().flatten().collect())]))
+}
+
 async fn take(tx: Transaction, request: &Request) -> Result<Option<String>> {
     let Some(job) = tx.scan(Keys::prefix(request.text("prefix")), 1).await?.pop() else { return Ok(None) };
     tx.delete(job.key.clone());
@@ -183,6 +204,7 @@ fn kind_of(error: &Error) -> &'static str {
         Reason::PreconditionFailed => "condition",
         Reason::InvalidArgument | Reason::TooLarge => "invalid",
         Reason::Unauthenticated | Reason::PermissionDenied => "denied",
+        Reason::SnapshotExpired => "expired",
         Reason::Unimplemented => "bug",
         _ if error.happened() == Happened::Unknown => "unknown",
         _ => "unavailable",

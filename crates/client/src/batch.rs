@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::call::{self, BatchStatus, Kind, may_retry};
 use super::safe_retries::{Next, Progress, pause};
-use super::{Client, Inner, Outcome, Record, Write, consistency, kv_client};
+use super::{Client, Inner, Outcome, Record, Source, Write, kv_client};
 
 /// One result per operation or key, in the order of the batch.
 type Results<T> = Vec<Result<T>>;
@@ -125,17 +125,24 @@ async fn write_part(
 }
 
 /// Reads `keys`, with one request to each leader. The requests are sent concurrently.
-pub(super) async fn get(client: &Client, keys: &[Bytes], stale: bool) -> Result<Results<Option<Record>>> {
+pub(super) async fn get(
+    client: &Client,
+    keys: &[Bytes],
+    source: Source<'_>,
+) -> Result<Results<Option<Record>>> {
     keys.iter().try_for_each(|key| limits::check_key(key))?;
     limits::check_batch(keys.len(), keys.iter().map(Bytes::len).sum())?;
 
     let deadline = client.deadline();
     let hashes = keys.iter().map(|key| partitioning::hash(key));
-    // Any node can serve stale reads, so there is no need to split the keys by leader.
-    let parts =
-        if stale { vec![(0..keys.len()).collect()] } else { client.inner.routes.group_by_leader(hashes) };
+    // Any node can serve other reads, so there is no need to split the keys by leader.
+    let parts = if source != Source::Leader {
+        vec![(0..keys.len()).collect()]
+    } else {
+        client.inner.routes.group_by_leader(hashes)
+    };
     let read = parts.into_iter().map(|part| async move {
-        let results = get_part(client, keys, &part, stale, deadline).await;
+        let results = get_part(client, keys, &part, source, deadline).await;
         (part, results)
     });
     merge(keys.len(), join_all(read).await)
@@ -148,7 +155,7 @@ async fn get_part(
     client: &Client,
     keys: &[Bytes],
     part: &[usize],
-    stale: bool,
+    source: Source<'_>,
     deadline: Instant,
 ) -> Result<Results<Option<Record>>> {
     let mut backoff = call::backoff();
@@ -158,12 +165,13 @@ async fn get_part(
         let key = |at: usize| &keys[part[at]];
         let request = v1::BatchGetRequest {
             keys: pending.iter().map(|&at| key(at).clone()).collect(),
-            consistency: consistency(stale).into(),
+            consistency: source.consistency().into(),
+            snapshot: source.snapshot(),
         };
         let send = |channel, request| async move { kv_client(channel).batch_get(request).await };
-        let hashes: Vec<u64> = match stale {
-            true => Vec::new(),
-            false => pending.iter().map(|&at| partitioning::hash(key(at))).collect(),
+        let hashes: Vec<u64> = match source {
+            Source::AnyReplica | Source::Snapshot(_) => Vec::new(),
+            Source::Leader => pending.iter().map(|&at| partitioning::hash(key(at))).collect(),
         };
         let inspect = |response: &v1::BatchGetResponse| match response.results.len() == pending.len() {
             true => BatchStatus::from_errors(response.results.iter().map(read_error)),

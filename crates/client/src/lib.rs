@@ -73,6 +73,7 @@ mod registration;
 mod routes;
 mod safe_retries;
 mod scan;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 mod topology;
@@ -106,6 +107,7 @@ pub use rushkv_protocol::{
     WatchOptions, Write,
 };
 use safe_retries::{RepeatableWrite, RequestIds, Revisions};
+pub use snapshot::Snapshot;
 use tokio::time::Instant;
 pub use transact::Transaction;
 use v1::cluster_client::ClusterClient;
@@ -399,7 +401,7 @@ impl Client {
     /// - [`InvalidArgument`](error::Reason::InvalidArgument): the key is empty.
     /// - [`TooLarge`](error::Reason::TooLarge): the key exceeds its [limit](limits::KEY_BYTES_MAX).
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Record>> {
-        self.get_as(key.into(), false).await
+        self.get_from(key.into(), Source::Leader).await
     }
 
     /// Reads a key from any replica. The result may be outdated.
@@ -410,21 +412,22 @@ impl Client {
     ///
     /// The same errors as [`get`](Client::get).
     pub async fn get_stale(&self, key: impl Into<Bytes>) -> Result<Option<Record>> {
-        self.get_as(key.into(), true).await
+        self.get_from(key.into(), Source::AnyReplica).await
     }
 
-    async fn get_as(&self, key: Bytes, stale: bool) -> Result<Option<Record>> {
+    async fn get_from(&self, key: Bytes, source: Source<'_>) -> Result<Option<Record>> {
         check_key(&key)?;
-        let request = v1::GetRequest { key, consistency: consistency(stale).into() };
+        let request =
+            v1::GetRequest { key, consistency: source.consistency().into(), snapshot: source.snapshot() };
         let send = |channel, request| async move { kv_client(channel).get(request).await };
         let deadline = self.deadline();
-        let response: v1::GetResponse = match stale {
-            true => {
+        let response: v1::GetResponse = match source {
+            Source::AnyReplica | Source::Snapshot(_) => {
                 let response = self.caller().call(Kind::Read, &request, deadline, send).await?.0;
                 self.follow_topology();
                 response
             }
-            false => {
+            Source::Leader => {
                 let hash = partitioning::hash(&request.key);
                 self.caller().call_leader(Kind::Read, hash, &request, deadline, send).await?
             }
@@ -489,10 +492,9 @@ impl Client {
     /// example because no records arrived within the client's timeout. You can pause a scan for as long as you like: it reads
     /// one page ahead, and delays no other call.
     ///
-    /// A scan is not a snapshot. The client receives the records in pages, and each page has its own consistent view of
-    /// each partition. Writes during the scan may or may not be visible.
+    /// Writes during the scan may or may not be visible. To read all records at one instant, scan a [snapshot](Client::snapshot).
     pub fn scan(&self, options: ScanOptions) -> impl Stream<Item = Result<Record>> + Send + Unpin + 'static {
-        scan::Scan::new(self.clone(), options)
+        scan::Scan::new(self.clone(), options, String::new())
     }
 
     /// Writes several keys, and returns one outcome per operation, in the same order.
@@ -540,7 +542,7 @@ impl Client {
     ///   invalid, there are more than 4096 keys, or the keys exceed 3 MiB in total.
     /// - Otherwise, no node returned a usable response.
     pub async fn batch_get(&self, keys: &[Bytes]) -> Result<Vec<Result<Option<Record>>>> {
-        batch::get(self, keys, false).await
+        batch::get(self, keys, Source::Leader).await
     }
 
     fn caller(&self) -> Caller<'_> {
@@ -571,6 +573,21 @@ fn cluster_client(channel: GatedChannel) -> ClusterClient<GatedChannel> {
         .max_encoding_message_size(DECODE_BYTES_MAX)
 }
 
-fn consistency(stale: bool) -> v1::Consistency {
-    if stale { v1::Consistency::Stale } else { v1::Consistency::Linearizable }
+/// Where a read takes its records from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source<'a> {
+    Leader,
+    AnyReplica,
+    /// The snapshot with this id, which any node can read.
+    Snapshot(&'a str),
+}
+
+impl Source<'_> {
+    fn consistency(self) -> v1::Consistency {
+        if self == Source::AnyReplica { v1::Consistency::Stale } else { v1::Consistency::Linearizable }
+    }
+
+    fn snapshot(self) -> String {
+        if let Source::Snapshot(id) = self { id.into() } else { String::new() }
+    }
 }

@@ -71,7 +71,10 @@ impl Caller<'_> {
         let mut backoff = backoff();
         loop {
             message.1.known_revision = progress.known_revision;
-            let until = limit_attempt(self.attempt_deadline(progress, deadline), deadline);
+            let until = match message.is_slow() {
+                true => deadline,
+                false => limit_attempt(self.attempt_deadline(progress, deadline), deadline),
+            };
             let allowed = until.saturating_duration_since(Instant::now());
             let error = match self.call_leader(Kind::Write, hash, message, until, &send).await {
                 Ok(response) => return Ok(response),

@@ -29,7 +29,7 @@ use tonic::Streaming;
 
 use super::call::{Kind, Rounds, may_retry, with_endpoint};
 use super::endpoints::{Endpoint, StreamSlot};
-use super::{Client, Record, ScanOptions, kv_client};
+use super::{Client, Record, ScanOptions, Source, kv_client};
 
 /// If the application reads nothing for this long, the stream of a scan or a watch is closed until it does. Unread messages
 /// take memory in the client and in the node.
@@ -49,9 +49,10 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    pub(super) fn new(client: Client, options: ScanOptions) -> Scan {
+    /// `snapshot` is an id, or empty.
+    pub(super) fn new(client: Client, options: ScanOptions, snapshot: String) -> Scan {
         let (sender, pages) = mpsc::channel(1);
-        let reader = Some(Box::new((Reader::new(client, options), sender)));
+        let reader = Some(Box::new((Reader::new(client, options, snapshot), sender)));
         Scan { reader, task: JoinSet::new(), pages, page: Vec::new().into_iter(), has_ended: false }
     }
 }
@@ -108,7 +109,8 @@ struct Reader {
 }
 
 impl Reader {
-    fn new(client: Client, options: ScanOptions) -> Reader {
+    fn new(client: Client, options: ScanOptions, snapshot: String) -> Reader {
+        let source = if options.stale { Source::AnyReplica } else { Source::Leader };
         // A stale scan reserves a quarter of the timeout, so that it can still continue without the partitions whose
         // replicas have not responded.
         let message_timeout = if options.stale { client.timeout / 4 * 3 } else { Duration::ZERO };
@@ -120,9 +122,10 @@ impl Reader {
             page_token: Bytes::new(),
             keys_only: options.keys_only,
             reverse: options.reverse,
-            consistency: super::consistency(options.stale).into(),
+            consistency: source.consistency().into(),
             skip_partitions: Vec::new(),
             message_timeout_ms: u32::try_from(message_timeout.as_millis()).unwrap_or(u32::MAX),
+            snapshot,
         };
         let remaining = options.limit;
         Reader {

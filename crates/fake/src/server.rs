@@ -151,6 +151,21 @@ impl v1::kv_server::Kv for State {
         self.act("txn", |state| state.requests.once(id, known, run)).await
     }
 
+    /// Snapshots are tested with real nodes.
+    async fn open_snapshot(
+        &self,
+        _: Request<v1::OpenSnapshotRequest>,
+    ) -> Result<Response<v1::OpenSnapshotResponse>, Status> {
+        self.act("open_snapshot", |_| Err(Status::unimplemented("snapshot"))).await
+    }
+
+    async fn close_snapshot(
+        &self,
+        _: Request<v1::CloseSnapshotRequest>,
+    ) -> Result<Response<v1::CloseSnapshotResponse>, Status> {
+        self.act("close_snapshot", |_| Err(Status::unimplemented("snapshot"))).await
+    }
+
     type WatchStream = stream::Empty<Result<v1::WatchResponse, Status>>;
 
     /// Watches are tested with real nodes.

@@ -1,13 +1,14 @@
-//! The keys that a watch follows, or that a transaction scans.
+//! The keys that a watch follows, that a transaction scans, or that a snapshot contains.
 
 use std::fmt;
 
 use bytes::Bytes;
 
 use crate::error::{Result, excerpt, invalid};
-use crate::limits::{KEY_BYTES_MAX, check_size};
+use crate::limits::{KEY_BYTES_MAX, check_key, check_size};
 use crate::partitioning::hash_tag;
 use crate::prefix_end;
+use crate::proto::v1;
 
 /// One key, the keys with a prefix, or any other range. The default is all keys.
 ///
@@ -77,6 +78,19 @@ impl Keys {
             false if start.is_empty() && end.is_empty() => Ok(Keys::prefix(prefix)),
             false => invalid("set either a prefix, or start and end, but not both"),
         }
+    }
+
+    /// Like [`Keys::from_wire`], for a message that can also name one key.
+    pub fn from_range(v1::KeyRange { key, prefix, start, end }: v1::KeyRange) -> Result<Keys> {
+        match Keys::from_wire(prefix, start, end)? {
+            range if key.is_empty() => Ok(range),
+            range if range == Keys::default() => check_key(&key).map(|()| Keys::one(key)),
+            _ => invalid("set either a key, or a prefix, or start and end"),
+        }
+    }
+
+    pub fn to_range(&self) -> v1::KeyRange {
+        v1::KeyRange { start: self.start.clone(), end: self.end.clone(), ..v1::KeyRange::default() }
     }
 
     pub fn check(&self) -> Result<()> {

@@ -33,7 +33,7 @@ pub const BATCH_TOUCHES_MAX: usize = 16;
 /// Maximum number of conditions in a transaction, and of operations in each of its branches.
 pub const TXN_ITEMS_MAX: usize = 1024;
 
-/// Maximum number of different tags in a transaction. Their partitions are locked one after the other. The limit is not on
+/// Maximum number of different tags in a transaction. Under contention, their partitions are locked one after the other. The limit is not on
 /// partitions, because a split would then break programs.
 pub const TXN_TAGS_MAX: usize = 128;
 
@@ -45,6 +45,13 @@ pub const TXN_READS_MAX: usize = 4096;
 
 /// Maximum total size in bytes of the records that a transaction reads.
 pub const TXN_READ_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// Maximum number of ranges in a snapshot, and their total size in bytes. Each partition gets all of them.
+pub const SNAPSHOT_RANGES_MAX: usize = 1024;
+pub const SNAPSHOT_RANGE_BYTES_MAX: usize = 256 * 1024;
+
+/// A snapshot ends if nobody reads from it for this long.
+pub const SNAPSHOT_IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum number of ranges whose changes a node requests from a leader. It merges the closest ones of its watchers.
 pub const FEED_RANGES_MAX: usize = 64;

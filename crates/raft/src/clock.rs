@@ -82,12 +82,14 @@ impl Stamper {
     }
 
     /// Returns the stamp for the next command of this term, or `None` if the command does not depend on the time.
-    pub fn stamp(&mut self, command: &[u8]) -> Option<u64> {
+    ///
+    /// The commands of a batch have the same `now`. Two that lock the same record can't see each other's locks, and must agree on
+    /// whether it has expired.
+    pub fn stamp(&mut self, command: &[u8], now: Instant) -> Option<u64> {
         let needs_time = (self.needs_time)(command);
         if !needs_time && !self.is_time_used() {
             return None;
         }
-        let now = Instant::now();
         let applied = Duration::from_millis(self.clock.applied());
         if applied > self.time {
             // An import has advanced the time.
@@ -132,39 +134,39 @@ mod tests {
     async fn time_continues_from_the_newest_applied_stamp() {
         let (_, mut stamper) = stamper(5000);
         advance(Duration::from_millis(300)).await;
-        assert_eq!(stamper.stamp(EXPIRING), Some(5300));
+        assert_eq!(stamper.stamp(EXPIRING, Instant::now()), Some(5300));
         // Fractions of a millisecond add up.
         for _ in 0..100 {
             advance(Duration::from_micros(350)).await;
-            stamper.stamp(EXPIRING);
+            stamper.stamp(EXPIRING, Instant::now());
         }
-        assert_eq!(stamper.stamp(EXPIRING), Some(5335));
+        assert_eq!(stamper.stamp(EXPIRING, Instant::now()), Some(5335));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_leader_that_stood_still_for_a_minute_expires_nothing() {
         let (_, mut stamper) = stamper(0);
-        stamper.stamp(EXPIRING);
+        stamper.stamp(EXPIRING, Instant::now());
         advance(Duration::from_secs(60)).await;
-        assert_eq!(stamper.stamp(EXPIRING).unwrap(), 1000);
+        assert_eq!(stamper.stamp(EXPIRING, Instant::now()).unwrap(), 1000);
         advance(Duration::from_millis(250)).await;
-        assert_eq!(stamper.stamp(EXPIRING).unwrap(), 1250);
+        assert_eq!(stamper.stamp(EXPIRING, Instant::now()).unwrap(), 1250);
     }
 
     #[tokio::test(start_paused = true)]
     async fn commands_are_only_stamped_if_a_record_may_expire() {
         let (clock, mut stamper) = stamper(100);
-        assert_eq!(stamper.stamp(PLAIN), None);
-        let needed = stamper.stamp(EXPIRING).unwrap();
-        assert!(stamper.stamp(PLAIN).is_some(), "the expiring write is not applied yet");
+        assert_eq!(stamper.stamp(PLAIN, Instant::now()), None);
+        let needed = stamper.stamp(EXPIRING, Instant::now()).unwrap();
+        assert!(stamper.stamp(PLAIN, Instant::now()).is_some(), "the expiring write is not applied yet");
         clock.publish(needed, true);
         advance(Duration::from_millis(1)).await;
-        let later = stamper.stamp(PLAIN).unwrap();
+        let later = stamper.stamp(PLAIN, Instant::now()).unwrap();
         assert!(later > needed);
         clock.publish(later, true);
-        assert!(stamper.stamp(PLAIN).is_some(), "a record expires");
+        assert!(stamper.stamp(PLAIN, Instant::now()).is_some(), "a record expires");
         clock.publish(later, false);
-        assert_eq!(stamper.stamp(PLAIN), None, "the record was removed");
+        assert_eq!(stamper.stamp(PLAIN, Instant::now()), None, "the record was removed");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,5 +1,5 @@
-//! Lets a state machine keep proposals out of the log while it holds locks. Only the leader does this, so applying an entry
-//! never depends on a lock.
+//! Lets a state machine keep proposals out of the log while it has locks or holds. Only the leader does this, so applying an
+//! entry never depends on them.
 //!
 //! This module only defines the questions. What a tag is, and who goes first, is up to the state machine.
 
@@ -16,7 +16,7 @@ use super::ProposeError;
 
 /// Decides which proposals may enter the log.
 pub trait Gate: fmt::Debug + Send + Sync {
-    /// Returns whether nothing is locked. This is called for each batch, so it has to be quick.
+    /// Returns whether nothing is locked or held. This is called for each batch, so it has to be quick.
     fn is_open(&self) -> bool;
 
     /// Returns an admission for each proposal. `queue` is in the order of arrival, and the locks of all earlier entries have been
@@ -45,6 +45,10 @@ pub struct Demand {
     pub until: Option<Instant>,
     /// Since when the request has been waiting. The gate sets this, unless an earlier attempt has waited already.
     pub since: Option<Instant>,
+    /// When a hold first made the proposal wait. The gate sets this.
+    pub held_since: Option<Instant>,
+    /// When another user first took a lock that the proposal waits for. The gate sets this.
+    pub passed_over_at: Option<Instant>,
     /// Receives the time that the proposal has waited for locks.
     pub waits: Option<Arc<Waits>>,
 }
@@ -59,13 +63,33 @@ pub enum Needs {
     /// Nothing, for an entry that releases locks. While nobody waits for these, it can wait for another entry to share a commit with.
     Release,
     /// The entry uses the tags, and leaves them free.
-    Write(Vec<u64>),
-    /// The same, for a procedure that also has to wait while the state machine pauses decisions.
-    Decide(Vec<u64>),
+    Write(Footprint),
+    /// The same, for a procedure whose transaction has locks in other groups.
+    Decide(Footprint),
     /// The entry locks the tags.
-    Lock(Vec<u64>),
+    Lock(Footprint),
     /// No tag may be locked.
     Everything,
+}
+
+impl Needs {
+    pub fn footprint(&self) -> Option<&Footprint> {
+        match self {
+            Needs::Write(footprint) | Needs::Decide(footprint) | Needs::Lock(footprint) => Some(footprint),
+            Needs::Unknown | Needs::Nothing | Needs::Release | Needs::Everything => None,
+        }
+    }
+}
+
+/// What a proposal reads and writes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Footprint {
+    /// The tags that others may read, but not write.
+    pub shared: Vec<u64>,
+    /// The tags that others may not use at all.
+    pub exclusive: Vec<u64>,
+    /// The keys that it may change.
+    pub written: Vec<Bytes>,
 }
 
 /// What happens to a proposal.

@@ -48,7 +48,7 @@ mod types;
 
 pub use clock::Clock;
 pub use doubt::{Doubts, StoredDoubts};
-pub use gate::{Admission, Demand, Gate, Needs, Queued};
+pub use gate::{Admission, Demand, Footprint, Gate, Needs, Queued};
 pub use group::creation::create_log;
 pub use group::destroy::complete_deletions;
 pub use group::membership::{MembershipError, Removed};
@@ -63,7 +63,7 @@ pub use procedure::{Overlay, Procedure};
 pub use recovery::{Survivor, become_only_voter, forget, load, survivors};
 pub use requests::{Recalled, Request, RequestId, checksum};
 pub use state::engine_rebuild::{RebuildReport, is_due as rebuild_reason, rebuild};
-pub use state::keyspace::{Keyspace, KeyspaceView};
+pub use state::keyspace::{Keyspace, KeyspaceId, KeyspaceView};
 pub use state::machine::{ApplyBatch, Key, Machine, StateError};
 pub use state::readers::Readers;
 pub use state::replica_store::{Store, StoreError, has_damage};

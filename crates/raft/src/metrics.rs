@@ -8,7 +8,6 @@ use rushkv_base::registry::RegistryExt as _;
 #[derive(Debug, Clone)]
 pub struct Metrics {
     pub(crate) propose_seconds: Histogram,
-    pub(crate) hold_seconds: Histogram,
     pub(crate) proposals_per_message: Histogram,
     pub(crate) apply_seconds: Histogram,
     pub(crate) requests_repeated: IntCounter,
@@ -51,11 +50,6 @@ impl Metrics {
             propose_seconds: registry.histogram(
                 "rushkv_raft_propose_duration_seconds",
                 "Time to replicate and apply a proposal, excluding the time in the queue.",
-                &SECONDS,
-            )?,
-            hold_seconds: registry.histogram(
-                "rushkv_raft_hold_duration_seconds",
-                "Time for which the cut of a backup holds back the writes of a partition.",
                 &SECONDS,
             )?,
             proposals_per_message: registry.histogram(

@@ -15,7 +15,7 @@ use rustix::fs::{FlockOperation, flock, statvfs};
 use super::{Error, Kind, Options, Result, engine_dir};
 
 /// The version of the directory layout that this program writes, and the newest one that it can read.
-pub const FORMAT_VERSION: u32 = 18;
+pub const FORMAT_VERSION: u32 = 19;
 
 /// Name of the file that identifies the directory and its format.
 const VERSION: &str = "VERSION";

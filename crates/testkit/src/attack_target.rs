@@ -159,7 +159,7 @@ impl WellBehavedClient {
         let put = tokio::time::timeout(scaled(CALL_TIMEOUT), self.kv.put(put)).await;
         put.expect("the put returns in time during an attack").expect("the put succeeds during an attack");
         let written = started.elapsed();
-        let get = GetRequest { key: key.into(), consistency: 0 };
+        let get = GetRequest { key: key.into(), ..Default::default() };
         let got = tokio::time::timeout(scaled(CALL_TIMEOUT), self.kv.get(get)).await;
         let got = got.expect("the get returns in time").expect("the get succeeds").into_inner();
         assert_eq!(got.record.expect("the record exists").value, value.as_bytes());

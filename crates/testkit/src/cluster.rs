@@ -253,7 +253,7 @@ pub async fn put_until_known(channel: &Channel, key: &str, value: &str) -> Resul
 
 /// Reads a key with a linearizable read.
 pub async fn get(channel: &Channel, key: &str) -> Result<Option<String>, tonic::Status> {
-    let mut request = tonic::Request::new(GetRequest { key: key.to_string().into(), consistency: 0 });
+    let mut request = tonic::Request::new(GetRequest { key: key.to_string().into(), ..Default::default() });
     request.set_timeout(Duration::from_secs(5));
     let answer = KvClient::new(channel.clone()).get(request).await?.into_inner();
     Ok(answer.record.map(|record| String::from_utf8(record.value.to_vec()).unwrap()))

@@ -7,6 +7,7 @@
 mod counted;
 pub(super) mod page_token;
 pub(super) mod scan;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 mod txn;
@@ -29,9 +30,10 @@ use crate::budget::deadline::Deadlines;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{Outcome, Record, Write};
 use crate::limits::{BATCH_OPERATIONS_MAX, OPERATION_BYTES, check_key, check_size};
-use crate::request::{Attempt, Consistency, Routed, RoutedBatch, WriteBatch};
+use crate::request::{Attempt, Routed, RoutedBatch, Source, WriteBatch};
 use crate::waits::Stopwatch;
 pub(super) use counted::Counted;
+pub(super) use snapshot::{CloseSnapshot, OpenSnapshot};
 
 /// Executes the requests of all protocols.
 #[derive(Debug)]
@@ -161,7 +163,7 @@ impl Request for WriteBatch {
 
 /// A read of one key.
 #[derive(Debug)]
-pub(super) struct Get(pub Bytes, pub Consistency);
+pub(super) struct Get(pub Bytes, pub Source);
 
 impl Request for Get {
     type Response = Option<Record>;
@@ -175,11 +177,17 @@ impl Request for Get {
     }
 
     async fn run(self, node: &Arc<impl Backend>, _: &Origin, call: &Call) -> Routed<Option<Record>> {
-        let Get(key, consistency) = self;
+        let Get(key, source) = self;
         if let Err(error) = call.check_room(0) {
             return Err(error).into();
         }
-        let read = node.get(key, consistency, call).await;
+        let read = match source {
+            Source::Current(consistency) => node.get(key, consistency, call).await,
+            Source::Snapshot(id) => {
+                let found = node.get_in_snapshot(&id, &[key], call).await;
+                found.map(|mut found| found.pop().flatten()).into()
+            }
+        };
         // Don't copy a value that would be refused.
         read.and_then(|found| {
             call.check_room(found.as_ref().map_or(0, |found| found.value.len())).map(|()| found)
@@ -189,7 +197,7 @@ impl Request for Get {
 
 /// A read of several keys.
 #[derive(Debug)]
-pub(super) struct GetBatch(pub Vec<Bytes>, pub Consistency);
+pub(super) struct GetBatch(pub Vec<Bytes>, pub Source);
 
 impl Request for GetBatch {
     /// The results for the first keys, as many as fit into a message.
@@ -204,12 +212,20 @@ impl Request for GetBatch {
     }
 
     async fn run(self, node: &Arc<impl Backend>, origin: &Origin, call: &Call) -> Routed<Self::Response> {
-        let GetBatch(keys, consistency) = self;
+        let GetBatch(keys, source) = self;
         if let Some(early) = admit_batch(keys.len(), origin) {
             return early.into();
         }
-        let RoutedBatch { results, leader } = node.get_batch(keys, consistency, call).await;
-        Routed { result: Ok(results), leader }
+        match source {
+            Source::Current(consistency) => {
+                let RoutedBatch { results, leader } = node.get_batch(keys, consistency, call).await;
+                Routed { result: Ok(results), leader }
+            }
+            Source::Snapshot(id) => {
+                let found = node.get_in_snapshot(&id, &keys, call).await;
+                found.map(|found| found.into_iter().map(Ok).collect()).into()
+            }
+        }
     }
 }
 

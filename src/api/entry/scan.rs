@@ -18,7 +18,7 @@ use crate::access::{Action, Effect};
 use crate::api::Backend;
 use crate::api::admission::caller::Caller;
 use crate::api::admission::origin::Origin;
-use crate::api::wire::{consistency, invalid};
+use crate::api::wire::{self, invalid};
 use crate::budget::Call;
 use crate::budget::fair_share::{Grant, Resource, Share};
 use crate::error::{Error, Reason, Result};
@@ -26,7 +26,7 @@ use crate::limits::{
     CALL_DEADLINE_DEFAULT, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PARTITIONS_MAX, SCAN_MESSAGE_RECORDS, check_size,
 };
 use crate::proto::v1;
-use crate::request::{Consistency, Routed, ScanQuery};
+use crate::request::{Consistency, Routed, ScanQuery, SnapshotId, Source};
 use crate::traffic::UserTraffic;
 use crate::types::PartitionId;
 use crate::waits::Stopwatch;
@@ -55,8 +55,16 @@ impl Request for v1::ScanRequest {
         let start = || {
             let range = range(&self, &origin.caller)?;
             let bytes = SCAN_BYTES + self.skip_partitions.len() * SKIPPED_BYTES;
+            let (consistency, snapshot) = match wire::source(self.consistency, &self.snapshot)? {
+                Source::Current(consistency) => (consistency, None),
+                Source::Snapshot(id) if self.skip_partitions.is_empty() => {
+                    (Consistency::Linearizable, Some(id))
+                }
+                Source::Snapshot(_) => return Err(invalid("the scan of a snapshot can't skip partitions")),
+            };
             let scan = Scan {
-                consistency: consistency(self.consistency)?,
+                consistency,
+                snapshot,
                 keys_only: self.keys_only,
                 skip: skipped_partitions(&self)?,
                 remaining: if self.limit == 0 { u64::MAX } else { self.limit },
@@ -117,6 +125,7 @@ struct Scan {
     keys_only: bool,
     skip: BTreeSet<PartitionId>,
     consistency: Consistency,
+    snapshot: Option<SnapshotId>,
     call: Call,
     /// How long the node may take to read a page.
     page_timeout: Duration,
@@ -175,6 +184,7 @@ impl Scan {
             keys_only: self.keys_only,
             consistency: self.consistency,
             skip: self.skip.clone(),
+            snapshot: self.snapshot.clone(),
         };
         let call = self.call.until(Instant::now() + self.page_timeout);
         // The node should return by its deadline. The timeout is a safeguard and expires one second later.

@@ -12,6 +12,7 @@ use crate::kv::Precondition;
 use crate::limits::{KEY_BYTES_MAX, PARTITIONS_MAX, VALUE_BYTES_MAX};
 use crate::proto::v1;
 use crate::proto::v1::write_operation::Operation;
+use crate::request::Consistency;
 use crate::types::PartitionId;
 
 fn write(operation: Operation, caller: &Caller) -> Result<Write> {

@@ -16,7 +16,7 @@ use super::streaming::{Placeholder, encode, encode_watch, with_own_body};
 use crate::api::Backend;
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
-use crate::api::entry::{self, Api, Get, GetBatch};
+use crate::api::entry::{self, Api, CloseSnapshot, Get, GetBatch, OpenSnapshot};
 use crate::api::wire;
 use crate::error::{Error, Happened, Result, to_status};
 use crate::limits::{CALL_DEADLINE_MAX, MESSAGE_BYTES_MAX, WATCH_DEADLINE_MAX};
@@ -90,7 +90,9 @@ impl<N: Backend> Kv for Service<N> {
 
     async fn get(&self, request: Request<v1::GetRequest>) -> RpcResult<v1::GetResponse> {
         let key = request.get_ref().key.clone();
-        let found = self.execute(request, |get| Ok(Get(get.key, wire::consistency(get.consistency)?))).await;
+        let found = self
+            .execute(request, |get| Ok(Get(get.key, wire::source(get.consistency, &get.snapshot)?)))
+            .await;
         respond(found.map(|found| v1::GetResponse { record: found.map(|found| found.to_wire(key)) }))
     }
 
@@ -107,6 +109,20 @@ impl<N: Backend> Kv for Service<N> {
 
     async fn txn(&self, request: Request<v1::TxnRequest>) -> RpcResult<v1::TxnResponse> {
         respond(self.execute(request, kv::Txn::from_wire).await)
+    }
+
+    async fn open_snapshot(
+        &self,
+        request: Request<v1::OpenSnapshotRequest>,
+    ) -> RpcResult<v1::OpenSnapshotResponse> {
+        respond(self.execute(request, OpenSnapshot::from_wire).await)
+    }
+
+    async fn close_snapshot(
+        &self,
+        request: Request<v1::CloseSnapshotRequest>,
+    ) -> RpcResult<v1::CloseSnapshotResponse> {
+        respond(self.execute(request, CloseSnapshot::from_wire).await)
     }
 
     type WatchStream = Placeholder<v1::WatchResponse>;
@@ -147,8 +163,9 @@ impl<N: Backend> Kv for Service<N> {
 
     async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> RpcResult<v1::BatchGetResponse> {
         let keys = request.get_ref().keys.clone();
-        let found =
-            self.execute(request, |get| Ok(GetBatch(get.keys, wire::consistency(get.consistency)?))).await;
+        let found = self
+            .execute(request, |get| Ok(GetBatch(get.keys, wire::source(get.consistency, &get.snapshot)?)))
+            .await;
         respond(found.map(|found| v1::BatchGetResponse { results: fill(keys, found) }))
     }
 }

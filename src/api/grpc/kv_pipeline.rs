@@ -120,7 +120,7 @@ fn record_bytes(record: &v1::Record) -> usize {
 enum Op {
     Txn((Txn, Option<Attempt>)),
     Write(Write, Option<Attempt>),
-    Get(bytes::Bytes, crate::request::Consistency),
+    Get(bytes::Bytes, crate::request::Source),
 }
 
 impl Op {
@@ -130,7 +130,10 @@ impl Op {
             // Copy the key. A slice of the request would keep the whole buffer allocated until the response is read.
             Some(Err(Call::Get(get))) => {
                 crate::limits::check_key(&get.key)?;
-                Ok(Op::Get(bytes::Bytes::copy_from_slice(&get.key), wire::consistency(get.consistency)?))
+                Ok(Op::Get(
+                    bytes::Bytes::copy_from_slice(&get.key),
+                    wire::source(get.consistency, &get.snapshot)?,
+                ))
             }
             Some(Err(Call::Txn(txn))) => Txn::from_wire(txn).map(Op::Txn),
             _ => Err(wire::invalid(format!("request {id} is not a put, delete, touch, add, get or txn"))),
@@ -171,9 +174,8 @@ impl Op {
                     .reserve_unchecked(Resource::Responses, bytes.max(BufferedResponse::bytes(&response)));
                 BufferedResponse { response, _grant }
             }
-            Op::Get(key, consistency) => {
-                let Routed { result, leader } =
-                    api.execute(&origin, Get(key.clone(), consistency), limit).await;
+            Op::Get(key, source) => {
+                let Routed { result, leader } = api.execute(&origin, Get(key.clone(), source), limit).await;
                 let held = result.and_then(|found| {
                     let record = found.map(|found| found.to_wire(key));
                     let bytes =

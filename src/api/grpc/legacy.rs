@@ -22,7 +22,7 @@ use crate::proto::original::{
     ClusterInfoRequest, ClusterInfoResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
     JoinRequest, JoinResponse, LeaveRequest, LeaveResponse, NodeInfo, PutRequest, PutResponse,
 };
-use crate::request::Consistency;
+use crate::request::{Consistency, Source};
 
 /// The original server's error text. The original clients compare errors with this text.
 const KEY_NOT_FOUND: &str = "key not found";
@@ -74,7 +74,9 @@ impl<N: ControlPlane> RushKv for Service<N> {
     }
 
     async fn get(&self, request: Request<GetRequest>) -> RpcResult<GetResponse> {
-        let found = self.execute(request, |get| Get(get.key.into(), Consistency::Linearizable)).await;
+        let found = self
+            .execute(request, |get| Get(get.key.into(), Source::Current(Consistency::Linearizable)))
+            .await;
         Ok(Response::new(match found.and_then(|found| Ok(found.ok_or_else(not_found)?.value)) {
             Ok(value) => GetResponse { success: true, value, error: String::new() },
             // The port rejects calls for which it has no memory in the same way.

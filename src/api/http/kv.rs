@@ -13,9 +13,9 @@ use super::request::HttpCall;
 use super::retries::Retries;
 use super::{problem, watch};
 use crate::api::Backend;
-use crate::api::entry::{Api, Get, GetBatch};
+use crate::api::entry::{Api, CloseSnapshot, Get, GetBatch, OpenSnapshot};
 use crate::api::grpc::kv::{fill, write_outcome};
-use crate::api::wire::{self, consistency, invalid};
+use crate::api::wire::{self, invalid};
 use crate::error::{Error, Reason, Result, excerpt, from_operation};
 use crate::kv::{Record, Txn, Write};
 use crate::limits::SCAN_MESSAGE_RECORDS;
@@ -27,7 +27,7 @@ use crate::proto::v1::write_outcome::Outcome;
 ///
 /// Clients and proxies rewrite paths that contain `..` or `//`, but leave parameters alone. So each operation on one key has
 /// a route that takes the key as a parameter, and a shorter one for keys that people type.
-pub const ROUTES: [(Verb, &str, &str); 15] = [
+pub const ROUTES: [(Verb, &str, &str); 17] = [
     (Verb::GET, "/v1/value", "Get"),
     (Verb::PUT, "/v1/value", "Put"),
     (Verb::DELETE, "/v1/value", "Delete"),
@@ -42,6 +42,8 @@ pub const ROUTES: [(Verb, &str, &str); 15] = [
     (Verb::POST, "/v1/batch-get", "BatchGet"),
     (Verb::POST, "/v1/batch-write", "BatchWrite"),
     (Verb::POST, "/v1/txn", "Txn"),
+    (Verb::POST, "/v1/snapshot", "OpenSnapshot"),
+    (Verb::DELETE, "/v1/snapshot", "CloseSnapshot"),
     (Verb::GET, "/v1/watch", "Watch"),
 ];
 
@@ -69,6 +71,8 @@ impl<N: Backend> Service<N> {
             "BatchGet" => self.batch_get(call).boxed(),
             "BatchWrite" => self.batch_write(call).boxed(),
             "Txn" => self.txn(call).boxed(),
+            "OpenSnapshot" => self.open_snapshot(call).boxed(),
+            "CloseSnapshot" => self.close_snapshot(call).boxed(),
             "Watch" => watch::start(self.api.clone(), call).boxed(),
             write => self.write(write, call).boxed(),
         }
@@ -77,7 +81,7 @@ impl<N: Backend> Service<N> {
     async fn get(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {
         let key = call.take_key()?;
         let request = call.message(v1::GetRequest::default())?;
-        let get = Get(key.clone(), consistency(request.consistency)?);
+        let get = Get(key.clone(), wire::source(request.consistency, &request.snapshot)?);
         let found = self.api.execute(&call.origin, get, call.clock.unary()).await.result?;
         let Some(record) = found else {
             // This is a reply and not an error, so that the metrics count it as a success, as they do in gRPC.
@@ -133,7 +137,7 @@ impl<N: Backend> Service<N> {
 
     async fn batch_get(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {
         let request = call.message(v1::BatchGetRequest::default())?;
-        let batch = GetBatch(request.keys.clone(), consistency(request.consistency)?);
+        let batch = GetBatch(request.keys.clone(), wire::source(request.consistency, &request.snapshot)?);
         let found = self.api.execute(&call.origin, batch, call.clock.unary()).await.result?;
         Ok(call.reply(&v1::BatchGetResponse { results: fill(request.keys, found) }))
     }
@@ -145,6 +149,16 @@ impl<N: Backend> Service<N> {
         let outcomes =
             writes.iter().zip(results).map(|(write, result)| write_outcome(write, result)).collect();
         Ok(call.reply(&v1::BatchWriteResponse { outcomes }))
+    }
+
+    async fn open_snapshot(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {
+        let request = OpenSnapshot::from_wire(call.message(v1::OpenSnapshotRequest::default())?)?;
+        Ok(call.reply(&self.api.execute(&call.origin, request, call.clock.unary()).await.result?))
+    }
+
+    async fn close_snapshot(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {
+        let request = CloseSnapshot::from_wire(call.message(v1::CloseSnapshotRequest::default())?)?;
+        Ok(call.reply(&self.api.execute(&call.origin, request, call.clock.unary()).await.result?))
     }
 
     async fn txn(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {

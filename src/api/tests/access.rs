@@ -225,7 +225,7 @@ async fn an_open_pipeline_loses_rights_with_its_user() {
         Call::Delete(v1::DeleteRequest { key: "1".into(), ..Default::default() }),
         Call::Touch(v1::TouchRequest { key: "1".into(), ttl_ms: 1, ..Default::default() }),
         Call::Add(v1::AddRequest { key: "1".into(), delta: 1, ..Default::default() }),
-        Call::Get(v1::GetRequest { key: "1".into(), consistency: 0 }),
+        Call::Get(v1::GetRequest { key: "1".into(), ..Default::default() }),
         Call::Txn(crate::kv::Txn::default().then(crate::kv::Write::delete("1")).to_wire(None)),
     ] {
         // If there is a new kind of call, add it to the list.
@@ -454,7 +454,7 @@ mod slow {
         let channel = client_channel(&tls, server.address).await;
         let records = server.node.records.lock().clone();
         // A connection without a valid token would be closed after a few of the following calls.
-        let get = v1::GetRequest { key: "app/1".into(), consistency: 0 };
+        let get = v1::GetRequest { key: "app/1".into(), ..Default::default() };
         KvClient::new(channel.clone()).get(with_token(get, &reader)).await.unwrap();
 
         let with_header = |header: &str| {
@@ -496,6 +496,7 @@ mod slow {
         let add = v1::AddRequest { key: "app/1".into(), delta: 1, ..Default::default() };
         let keys = vec!["app/1".into(), "other".into()];
         let beyond = v1::ScanRequest { start: "app/".into(), end: "app0\0".into(), ..Default::default() };
+        let ranges = ["app/1", "other"].map(|key| crate::kv::Keys::one(key).to_range()).into();
         let calls = [
             ("/rushkv.v1.Kv/Put", put("app/1", "w").encode_to_vec()),
             ("/rushkv.v1.Kv/Delete", delete.encode_to_vec()),
@@ -505,8 +506,11 @@ mod slow {
             ("/rushkv.v1.Kv/BatchWrite", write(Operation::Touch(touch))),
             ("/rushkv.v1.Kv/Add", add.encode_to_vec()),
             ("/rushkv.v1.Kv/BatchWrite", write(Operation::Add(add))),
-            ("/rushkv.v1.Kv/Get", v1::GetRequest { key: "other".into(), consistency: 0 }.encode_to_vec()),
-            ("/rushkv.v1.Kv/BatchGet", v1::BatchGetRequest { keys, consistency: 0 }.encode_to_vec()),
+            (
+                "/rushkv.v1.Kv/Get",
+                v1::GetRequest { key: "other".into(), ..Default::default() }.encode_to_vec(),
+            ),
+            ("/rushkv.v1.Kv/BatchGet", v1::BatchGetRequest { keys, ..Default::default() }.encode_to_vec()),
             ("/rushkv.v1.Kv/Scan", beyond.encode_to_vec()),
             (
                 "/rushkv.v1.Kv/Txn",
@@ -515,11 +519,15 @@ mod slow {
                     .to_wire(None)
                     .encode_to_vec(),
             ),
+            ("/rushkv.v1.Kv/OpenSnapshot", Vec::new()),
+            ("/rushkv.v1.Kv/OpenSnapshot", v1::OpenSnapshotRequest { ranges }.encode_to_vec()),
             ("/rushkv.v1.Kv/Watch", v1::WatchRequest::default().encode_to_vec()),
         ];
-        // Another test covers pipelines.
+        // Another test covers pipelines, and closing a snapshot needs no right.
         for Method { path, .. } in METHODS.iter().filter(|method| method.path.starts_with("/rushkv.v1.Kv/")) {
-            let is_tested = path.ends_with("/Pipeline") || calls.iter().any(|(tested, _)| tested == path);
+            let is_tested = path.ends_with("/Pipeline")
+                || path.ends_with("/CloseSnapshot")
+                || calls.iter().any(|(tested, _)| tested == path);
             assert!(is_tested, "add {path} to the calls");
         }
         for (path, message) in calls {
@@ -548,7 +556,9 @@ mod slow {
         let administrative = administrative
             .filter(|it| it.path.contains(".v1.") && !it.path.contains(".Backup/"))
             .map(|it| (format!("POST /v1/rpc/{}", &it.path["/rushkv.v1.".len()..]), ""));
-        for (route, name) in data.into_iter().chain(administrative) {
+        for (route, name) in
+            data.into_iter().filter(|(_, name)| *name != "CloseSnapshot").chain(administrative)
+        {
             let body = match name {
                 "Touch" => r#"{"ttl":"1s"}"#,
                 "BatchGet" => r#"{"keys":["app/1","other"]}"#,
@@ -572,7 +582,7 @@ mod slow {
         for reason in ["no_token", "invalid_token", "expired_token", "not_allowed", "not_a_node"] {
             assert!(server.sample(&["rushkv_grpc_access_denied_total{", reason]) > 0.0, "{reason}");
         }
-        let get = v1::GetRequest { key: "app/1".into(), consistency: 0 };
+        let get = v1::GetRequest { key: "app/1".into(), ..Default::default() };
         KvClient::new(channel).get(with_token(get, &reader)).await.unwrap();
     }
 }

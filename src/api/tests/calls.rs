@@ -36,7 +36,7 @@ async fn keys_are_written_read_and_deleted() {
     let response = kv.put(put("k", "one")).await.unwrap().into_inner();
     assert_eq!(response.version, 1);
     assert_eq!(kv.put(put("k", "two")).await.unwrap().into_inner().version, 2);
-    let get = |key: &'static str| v1::GetRequest { key: key.into(), consistency: 0 };
+    let get = |key: &'static str| v1::GetRequest { key: key.into(), ..Default::default() };
     let record = kv.get(get("k")).await.unwrap().into_inner().record.unwrap();
     assert_eq!((record.key, record.value, record.version), ("k".into(), "two".into(), 2));
     assert_eq!((record.create_revision, record.mod_revision), (1, 2));
@@ -95,10 +95,10 @@ async fn every_limit_has_its_error_on_the_wire() {
     assert_status(&status, Code::InvalidArgument, "TOO_LARGE", "no");
     assert_eq!(kv.batch_write(batch(1, 4096)).await.unwrap().into_inner().outcomes.len(), 4096);
     let keys = vec![Bytes::from_static(b"k"); 4097];
-    let status = kv.batch_get(v1::BatchGetRequest { keys, consistency: 0 }).await.unwrap_err();
+    let status = kv.batch_get(v1::BatchGetRequest { keys, ..Default::default() }).await.unwrap_err();
     assert_status(&status, Code::InvalidArgument, "TOO_LARGE", "no");
 
-    let request = v1::GetRequest { key: "k".into(), consistency: 5 };
+    let request = v1::GetRequest { key: "k".into(), consistency: 5, ..Default::default() };
     assert_status(&kv.get(request).await.unwrap_err(), Code::InvalidArgument, "INVALID_ARGUMENT", "no");
     // All requests have ended, so none may be counted as in flight.
     server.eventually(&["rushkv_grpc_requests_in_flight "], 0.0).await;
@@ -300,14 +300,14 @@ async fn when_the_node_overruns_reads_time_out_and_writes_are_unknown() {
     );
     late(
         service
-            .get(with_short_timeout(v1::GetRequest { key: "k".into(), consistency: 0 }))
+            .get(with_short_timeout(v1::GetRequest { key: "k".into(), ..Default::default() }))
             .await
             .unwrap_err(),
     );
     let keys = vec!["k".into()];
     late(
         service
-            .batch_get(with_short_timeout(v1::BatchGetRequest { keys, consistency: 0 }))
+            .batch_get(with_short_timeout(v1::BatchGetRequest { keys, ..Default::default() }))
             .await
             .unwrap_err(),
     );
@@ -396,7 +396,7 @@ async fn the_cluster_is_described_and_watched_until_the_server_stops() {
 async fn responses_carry_the_leader_and_calls_for_another_cluster_are_refused() {
     let server = Server::start(Options::default()).await;
     let mut kv = server.kv().await;
-    let get = || v1::GetRequest { key: "k".into(), consistency: 0 };
+    let get = || v1::GetRequest { key: "k".into(), ..Default::default() };
     assert_eq!(Leader::read(kv.put(put("k", "v")).await.unwrap().metadata()), None);
 
     let leader = Leader {
@@ -408,7 +408,7 @@ async fn responses_carry_the_leader_and_calls_for_another_cluster_are_refused() 
     *server.node.leader.lock() = Some(leader.clone());
     assert_eq!(Leader::read(kv.put(put("k", "v")).await.unwrap().metadata()), Some(leader.clone()));
     assert_eq!(Leader::read(kv.get(get()).await.unwrap().metadata()), Some(leader.clone()));
-    let batch_get = v1::BatchGetRequest { keys: vec!["k".into()], consistency: 0 };
+    let batch_get = v1::BatchGetRequest { keys: vec!["k".into()], ..Default::default() };
     let response = kv.batch_get(batch_get).await.unwrap();
     assert_eq!(Leader::read(response.metadata()), Some(leader.clone()));
     let operation = v1::write_operation::Operation::Put(put("k", "v"));
@@ -443,7 +443,7 @@ async fn responses_carry_the_leader_and_calls_for_another_cluster_are_refused() 
         check!(put, put("k", "v"));
         check!(get, get());
         check!(delete, v1::DeleteRequest { key: "k".into(), ..Default::default() });
-        check!(batch_get, v1::BatchGetRequest { keys: vec!["k".into()], consistency: 0 });
+        check!(batch_get, v1::BatchGetRequest { keys: vec!["k".into()], ..Default::default() });
         check!(batch_write, v1::BatchWriteRequest::default());
         check!(scan, v1::ScanRequest::default());
     }

@@ -50,7 +50,7 @@ impl Stream {
 }
 
 fn get(key: &'static str) -> Call {
-    Call::Get(v1::GetRequest { key: key.into(), consistency: 0 })
+    Call::Get(v1::GetRequest { key: key.into(), ..Default::default() })
 }
 
 #[tokio::test]

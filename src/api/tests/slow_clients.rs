@@ -18,7 +18,7 @@ const IN_FLIGHT: [&str; 1] = ["rushkv_grpc_requests_in_flight "];
 const CONNECTIONS: [&str; 1] = ["rushkv_grpc_connections "];
 
 fn get(key: &'static str) -> v1::GetRequest {
-    v1::GetRequest { key: key.into(), consistency: 0 }
+    v1::GetRequest { key: key.into(), ..Default::default() }
 }
 
 /// Creates a client with a flow-control window of `window` bytes per response.
@@ -58,9 +58,9 @@ async fn unread_responses_are_aborted_while_other_clients_are_served() {
     let (mut one, mut other) = (idle.clone(), idle.clone());
     calls.spawn(async move { one.put(put("k", "v")).await.map(|_| ()) });
     let keys = vec!["big".into(); 3];
-    calls.spawn(
-        async move { other.batch_get(v1::BatchGetRequest { keys, consistency: 0 }).await.map(|_| ()) },
-    );
+    calls.spawn(async move {
+        other.batch_get(v1::BatchGetRequest { keys, ..Default::default() }).await.map(|_| ())
+    });
     let _scan = idle.scan(v1::ScanRequest::default()).await.unwrap().into_inner();
     held_at_least(&server, 32 * MIB).await;
 
@@ -101,7 +101,7 @@ async fn over_the_memory_limit_large_reads_are_refused_and_writes_continue() {
     let refused = |status: Status| assert_status(&status, Code::ResourceExhausted, "OVERLOADED", "no");
     refused(kv.get(get("big")).await.unwrap_err());
     let keys = vec!["k".into()];
-    refused(kv.batch_get(v1::BatchGetRequest { keys, consistency: 0 }).await.unwrap_err());
+    refused(kv.batch_get(v1::BatchGetRequest { keys, ..Default::default() }).await.unwrap_err());
     refused(kv.scan(v1::ScanRequest::default()).await.unwrap_err());
     // Small responses still fit.
     kv.put(put("small", "v")).await.unwrap();

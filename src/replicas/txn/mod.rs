@@ -4,6 +4,7 @@
 //! read. So it first runs with a small read limit. If that is not enough, it has no effect, and runs again once the
 //! [work budget](crate::budget::work) has room for the worst case.
 
+mod passes;
 mod reads;
 
 pub(super) use reads::Cleared;
@@ -26,7 +27,7 @@ use crate::kv::txn::{AttemptId, Failure, Frozen, ReadLimit};
 use crate::kv::{self, Txn};
 use crate::limits::check_size;
 use crate::proto::v1::TxnResponse;
-use crate::raft::{self, Demand, Needs, Overlay, Recalled, Request};
+use crate::raft::{self, Demand, Footprint, Needs, Overlay, Recalled, Request};
 use crate::request::{Attempt, Deadline};
 use crate::runtime::injected;
 use crate::types::PartitionId;
@@ -37,6 +38,10 @@ const STAMPED: Bytes = Bytes::from_static(&[1]);
 
 /// A step waits this much longer for the work budget than for a lock. Unlike a conflict, that error reaches the client.
 const BUDGET_PATIENCE: Duration = Duration::from_millis(500);
+
+/// A Prepare that is out of order waits for two commits and this much more. That is enough for the Finish of the client's last
+/// transaction, and it keeps a deadlock short.
+const OUT_OF_ORDER_PATIENCE: Duration = Duration::from_millis(5);
 
 /// A procedure, and on which terms it enters the log.
 struct Proposal<F> {
@@ -95,9 +100,9 @@ impl Participant<'_> {
         let Commit { request, attempt, txn, tags, others, until } = commit;
         replicas.check_writable(partition, replica, txn.writes())?;
         let decide = &Arc::new(Decide { txn, tags, checksum: raft::checksum(&request), others });
-        let run = |read_limit| {
+        let run = |read_limit, footprint| {
             let needs = if decide.others.is_some() { Needs::Decide } else { Needs::Write };
-            let demand = Demand { until, ..demand(call, needs(decide.tags.clone())) };
+            let demand = Demand { until, ..demand(call, needs(footprint)) };
             let decide = decide.clone();
             let reserve = call.reserver();
             let procedure = move |context: Context<'_>, overlay: &mut Overlay| {
@@ -159,8 +164,16 @@ impl Participant<'_> {
                     move |context: Context<'_>, overlay: &mut Overlay| steps::ask(&intents, context, overlay);
                 self.settle(Needs::Nothing, ask).await
             }
-            Step::Read(slice) => self.read_slice(slice).await,
-            Step::Validate(validity) => self.validate(validity).await,
+            Step::Open(open) => Ok(Answer::Opened(Box::new(self.open(*open).await?))),
+            Step::Validate(validity) => self.validate(validity).await.map(Answer::Valid),
+            Step::Poll(mut attempts) => {
+                attempts.retain(|attempt| replica.pending.home.is_running(*attempt));
+                Ok(Answer::Running(attempts.into_iter().collect()))
+            }
+            Step::Release(number) => {
+                replica.pending.release_hold(number);
+                Ok(Answer::Released)
+            }
         }
     }
 
@@ -183,10 +196,15 @@ impl Participant<'_> {
         slice.check()?;
         // The records are written twice: in the intent, and when it is finished.
         replicas.check_writable(partition, replica, slice.writes().chain(slice.writes()))?;
-        let until = Some(Instant::now() + Duration::from_millis(prepare.patience_ms.into()));
+        let mut patience = Duration::from_millis(prepare.patience_ms.into());
+        if prepare.is_out_of_order {
+            let commit = Duration::from_millis(replica.commit_ms.load(Ordering::Relaxed).into());
+            patience = patience.min(2 * commit + OUT_OF_ORDER_PATIENCE);
+        }
+        let until = Some(Instant::now() + patience);
         let since = Instant::now().checked_sub(Duration::from_millis(prepare.age_ms.into()));
-        let run = |read_limit| {
-            let demand = Demand { until, since, ..demand(call, Needs::Lock(slice.tags())) };
+        let run = |read_limit, footprint| {
+            let demand = Demand { until, since, ..demand(call, Needs::Lock(footprint)) };
             let prepare = prepare.clone();
             let user = call.user.queue();
             let reserve = call.reserver();
@@ -267,9 +285,11 @@ impl Participant<'_> {
         &self,
         txn: &Arc<Txn>,
         call: &Call,
-        run: impl Fn(ReadLimit) -> F,
+        run: impl Fn(ReadLimit, Footprint) -> F,
     ) -> Result<T> {
         let Participant { replicas, ref replica, .. } = *self;
+        let run = &run;
+        let run = |read_limit| sharing_if_possible(txn, move |footprint| run(read_limit, footprint));
         let charge = replicas.charge_txn(replica, txn, call).await?;
         let result = run(ReadLimit::Small).await;
         charge.settle(&result);
@@ -312,6 +332,25 @@ impl<T> Ran<T> {
             Ran::Before(_) => {
                 Err(Error::new(Reason::Internal, "a step of a transaction was taken for a retry"))
             }
+        }
+    }
+}
+
+/// Calls `run` with the footprint of `txn`. If a shared lock [keeps a record alive](kv::txn::is_kept_alive), calls it again with one
+/// that waits for all locks.
+async fn sharing_if_possible<T, F: Future<Output = Result<T>>>(
+    txn: &Txn,
+    run: impl Fn(Footprint) -> F,
+) -> Result<T> {
+    let mut footprint = kv::txn::footprint(txn);
+    loop {
+        let is_sharing = !footprint.shared.is_empty();
+        match run(footprint).await {
+            Err(error) if is_sharing && kv::txn::is_kept_alive(&error) => {
+                footprint =
+                    Footprint { shared: Vec::new(), exclusive: txn.tags(), ..kv::txn::footprint(txn) };
+            }
+            result => return result,
         }
     }
 }

@@ -13,11 +13,12 @@ use crate::codec::{assert_each_variant, encode, hex_lines};
 use crate::error::{Reason, Refusal};
 use crate::kv::feed::{Detail, Query};
 use crate::kv::txn::AttemptId;
-use crate::kv::txn::steps::{Prepare, Step, Validity};
+use crate::kv::txn::snapshot::{Hold, Open, Reading, Scope, Validity};
+use crate::kv::txn::steps::{Answer, Prepare, Step};
 use crate::kv::{Keys, Write};
 use crate::meta::{Actor, UserChange};
 use crate::node::Node;
-use crate::request::{BackfillRequest, CutRequest, CutRound, FeedRequest, ScanQuery, Span};
+use crate::request::{BackfillRequest, FeedRequest, KeepSnapshot, ScanQuery, SnapshotId, Span};
 use crate::types::ReplicaId;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -25,8 +26,8 @@ const POOL_BYTES: usize = 100 << 20;
 /// Only a response with the value of the key is larger.
 const ALLOWANCE: u32 = 4096;
 
-/// Returns requests that return the key "k" if they can. It was written to `partition` at `revision`.
-fn examples(partition: PartitionId, revision: u64) -> Vec<PeerRequest> {
+/// Returns requests that return the key "k" if they can. It was written to `partition` at `revision`, and is in the snapshot `id`.
+fn examples(partition: PartitionId, revision: u64, id: SnapshotId) -> Vec<PeerRequest> {
     let consistency = Consistency::Linearizable;
     let write = Write::put("{k}other", "v");
     let read = Arc::new(Txn::default().then(Op::Get("k".into())));
@@ -40,6 +41,7 @@ fn examples(partition: PartitionId, revision: u64) -> Vec<PeerRequest> {
         keys_only: false,
         consistency,
         skip: [].into(),
+        snapshot: None,
     };
     let page = Query::Page { copied: None, rest: Keys::default() };
     let feed = FeedRequest {
@@ -63,7 +65,13 @@ fn examples(partition: PartitionId, revision: u64) -> Vec<PeerRequest> {
         PeerRequest::Txn { home: partition, txn: update.clone(), attempt: None },
         PeerRequest::Feed(Box::new(feed)),
         PeerRequest::Backfill(BackfillRequest { partition, after: revision - 1, until: revision }),
-        PeerRequest::Cut(CutRequest { partition, generation: 1, round: CutRound::Probe }),
+        PeerRequest::State { partition, generation: 1 },
+        PeerRequest::KeepSnapshot(KeepSnapshot {
+            id: SnapshotId { number: 0, ..id.clone() },
+            indexes: [(partition, 6)].into(),
+        }),
+        PeerRequest::GetPinned { id, keys: vec!["k".into()] },
+        PeerRequest::CloseSnapshot(0),
         PeerRequest::Membership(partition.group()),
     ];
     let for_node = [
@@ -76,13 +84,21 @@ fn examples(partition: PartitionId, revision: u64) -> Vec<PeerRequest> {
         NodeRequest::Top,
     ];
     let attempt = AttemptId { cluster: 1, number: 2 };
+    let open = |reading, hold| {
+        let scope = Scope::new(vec![Keys::one("k")]);
+        Step::Open(Box::new(Open { scope, generation: 1, reading, confirms: true, hold, ended: vec![4] }))
+    };
     let steps = [
         Step::Finish(Vec::new()),
         Step::Ask(Vec::new()),
-        Step::Read(read),
-        Step::Validate(Validity { tags: Vec::new(), revision, alive_until: 3 }),
+        open(Reading::Slice(read), None),
+        open(Reading::Pin(0), None),
+        open(Reading::State, Some(Hold { number: 3, limit_ms: 0 })),
+        Step::Validate(Validity::default()),
+        Step::Poll(vec![attempt]),
+        Step::Release(3),
         // It waits for no lock, so it fails if a refused attempt has left one.
-        Step::Prepare(Prepare { attempt, home: PartitionId(9), slice: update, patience_ms: 0, age_ms: 0 }),
+        Step::Prepare(Prepare::new(attempt, PartitionId(9), update)),
     ];
     assert_each_variant(&for_node);
     assert_each_variant(&steps);
@@ -96,7 +112,7 @@ fn examples(partition: PartitionId, revision: u64) -> Vec<PeerRequest> {
 fn the_format_of_requests_never_changes() {
     let header =
         Header { cluster_id: "c".into(), users_revision: 1, client: Some(2), allowance: Allowance(3) };
-    let requests = examples(PartitionId(4), 5);
+    let requests = examples(PartitionId(4), 5, "7-1-2".parse().unwrap());
     let encoded: Vec<Vec<u8>> = requests.iter().map(|request| encode(&(&header, request)).into()).collect();
     insta::assert_snapshot!(hex_lines(&encoded));
 }
@@ -137,7 +153,22 @@ async fn no_request_escapes_the_checks_or_its_budget() {
         ..Header::default()
     };
 
-    for request in examples(node.view.locate(b"k").unwrap().1, written.revision) {
+    // Both users need a snapshot with the same id.
+    let partition = node.view.locate(b"k").unwrap().1;
+    let id = SnapshotId { number: 7, nodes: [node.view.local_member().unwrap().number()].into() };
+    for user in ["greedy", "modest"].map(hash_of) {
+        let call = Call::new(User::Forwarded(user), pools(POOL_BYTES).share(None, None), soon());
+        let scope = Scope::everything();
+        let reading = Reading::Pin(id.number);
+        let open = Open { scope, generation: 1, reading, confirms: true, hold: None, ended: Vec::new() };
+        let answer =
+            node.replicas.participant(partition, &call).unwrap().step(Step::Open(Box::new(open))).await;
+        let Ok(Answer::Opened(opened)) = answer else { panic!("{answer:?}") };
+        let keep = KeepSnapshot { id: id.clone(), indexes: [(partition, opened.seen.index)].into() };
+        assert!(node.replicas.snapshots.keep(Some(user), keep));
+    }
+
+    for request in examples(partition, written.revision, id) {
         println!("{request:?}");
         let send = |header, used_up| send(&node, header, &request, used_up);
         let foreign = send(Header { cluster_id: "other".into(), ..of("modest") }, Resource::Calls).await;

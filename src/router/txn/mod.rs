@@ -1,18 +1,22 @@
 //! Runs a transaction on the leader of its home: the partition of its highest hash. `crates/state/src/kv/txn/mod.rs` explains the protocol.
 //!
-//! This file routes transactions and their steps. With several tags, the [`coordinator`] takes over. The [`resolver`] ends what
-//! it has begun.
+//! This file routes transactions and their steps. With several tags, the [`coordinator`] takes over, and the [`resolver`] ends what
+//! it has begun. A transaction that only reads uses [`passes`] instead, as snapshots and cuts do.
 
 mod coordinator;
+mod passes;
 mod patience;
 mod resolver;
+mod windows;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+pub(super) use passes::Part;
 pub(crate) use resolver::Resolver;
 
 use super::leaders::Leaders;
@@ -20,14 +24,16 @@ use super::metadata::MetadataGroup;
 use super::metrics::Metrics;
 use super::{PAUSE, Target, is_worth_repeating};
 use crate::budget::Call;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Refusal, Result};
+use crate::kv::txn::snapshot::{Content, Reading, Scope};
 use crate::kv::txn::steps::{Answer, Step};
-use crate::kv::txn::{AttemptId, is_locked_error};
+use crate::kv::txn::{AttemptId, Merger, Slice, is_locked_error};
 use crate::kv::{self, Txn};
 use crate::peer::{PeerRequest, Peers};
 use crate::placement;
 use crate::proto::v1::TxnResponse;
-use crate::replicas::{ClusterView, Commit, Replicas};
+use crate::replicas::requests::LEADER;
+use crate::replicas::{ClusterView, Commit, Replicas, refused};
 use crate::request::{Attempt, Deadline, Routed};
 use crate::types::{NodeId, PartitionId};
 use crate::version::FIRST_VERSION;
@@ -97,6 +103,9 @@ impl Transactions {
     ) -> Result<TxnResponse> {
         let tags = txn.tags();
         // The futures are boxed, because each transaction would otherwise need memory for them.
+        if tags.len() > 1 && txn.is_read_only() {
+            return Box::pin(self.read(home, &txn, call)).await;
+        }
         if tags.len() > 1 {
             return Box::pin(self.coordinate(home, &txn, attempt, call)).await;
         }
@@ -106,6 +115,29 @@ impl Transactions {
         let request = kv::txn::encode_request(&txn, false);
         let commit = Commit { request, attempt, txn, tags, others: None, until: None };
         self.replicas.participant(home, call)?.commit(commit).await?.result
+    }
+
+    /// Runs a transaction with several tags and without writes.
+    async fn read(&self, home: PartitionId, txn: &Txn, call: &Call) -> Result<TxnResponse> {
+        // The caller takes this node for the leader of the home if it succeeds.
+        self.replicas.led_replica(home)?;
+        let cluster = self.view.require_cluster()?;
+        let generations = cluster.state.generations();
+        let slices = kv::txn::divide(txn, |hash| cluster.routing.partition_of(hash));
+        let part = |Slice { partition, txn, .. }: &Slice| Part {
+            partition: *partition,
+            generation: generations.get(partition).copied().unwrap_or(0),
+            scope: Scope::of(txn),
+            reading: Reading::Slice(txn.clone()),
+        };
+        let parts = Vec::from_iter(slices.iter().map(part));
+        let passed = self.read_at_instant(&parts, txn.otherwise.is_empty(), call).await?;
+        let mut results = Merger::default();
+        for (slice, opened) in slices.iter().zip(passed.opened) {
+            let Content::Report(report) = opened.content else { return Err(mismatched(slice.partition)) };
+            results.add(&slice.positions, report);
+        }
+        results.into_response()
     }
 
     /// Sends a step to the leader of a partition. It is repeated only while it has certainly had no effect, and not if it has
@@ -170,6 +202,23 @@ impl Transactions {
     }
 }
 
-fn mismatched(partition: PartitionId) -> Error {
+pub(super) fn mismatched(partition: PartitionId) -> Error {
     Error::new(Reason::Internal, format!("partition {partition} has answered another step of a transaction"))
+}
+
+fn millis(duration: Duration) -> u32 {
+    u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
+}
+
+/// Converts the error of a step before the commit. Whatever has become of the step, the call has had no effect.
+fn without_effect(partition: PartitionId, mut error: Error) -> Error {
+    // This names the leader of the other partition, and the caller would take it for that of the home.
+    error.refusal.take_if(|refusal| matches!(refusal, Refusal::NotLeader { .. }));
+    error.metadata.remove(LEADER);
+    match error.reason {
+        Reason::OutcomeUnknown | Reason::DeadlineExceeded | Reason::ShuttingDown => {
+            refused(format!("partition {partition} has not responded in time; the call had no effect"))
+        }
+        _ => error,
+    }
 }

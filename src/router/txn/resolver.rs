@@ -101,7 +101,7 @@ impl Resolver {
             }
             let is_late =
                 Instant::now() >= *forget_at.get_or_insert_with(|| Instant::now() + FORGET_INTERVAL);
-            if is_late || delivered.len() >= FORGET_COUNT || home.is_paused() {
+            if is_late || delivered.len() >= FORGET_COUNT {
                 forget_at = None;
                 busy.insert(self.partition);
                 jobs.push(forget(transactions, self.partition, delivered).boxed());

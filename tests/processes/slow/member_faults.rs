@@ -109,7 +109,11 @@ async fn the_only_survivor_of_a_power_cut_serves_stale_reads(engine: Engine) {
 /// Returns whether a stale read through this node finds the key. Does not use the client library, because it would also
 /// try other nodes.
 async fn has_stale(node: &Daemon, key: &str) -> Result<bool, tonic::Status> {
-    let request = GetRequest { key: key.to_string().into(), consistency: Consistency::Stale.into() };
+    let request = GetRequest {
+        key: key.to_string().into(),
+        consistency: Consistency::Stale.into(),
+        ..Default::default()
+    };
     Ok(KvClient::new(node.channel()).get(request).await?.into_inner().record.is_some())
 }
 

@@ -41,7 +41,11 @@ async fn write(node: &Daemon, value: &'static str) {
 /// Only an applied entry can be contradicted, and a follower learns of a commit after the client.
 async fn write_and_apply(node: &Daemon, value: &'static str) {
     write(node, value).await;
-    let request = v1::GetRequest { key: "key".into(), consistency: v1::Consistency::Stale.into() };
+    let request = v1::GetRequest {
+        key: "key".into(),
+        consistency: v1::Consistency::Stale.into(),
+        ..Default::default()
+    };
     let mut kv = v1::kv_client::KvClient::new(node.channel());
     let applied = async {
         while kv

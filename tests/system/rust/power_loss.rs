@@ -88,7 +88,8 @@ async fn fill(engine: &'static str) {
         let mut client = KvClient::new(daemon.channel());
         for at in [0, written / 2, written - 2] {
             let key = format!("k{at}").into();
-            let record = client.get(GetRequest { key, consistency: 0 }).await.unwrap().into_inner().record;
+            let record =
+                client.get(GetRequest { key, ..Default::default() }).await.unwrap().into_inner().record;
             assert_eq!(record.map(|record| record.value), Some(value.clone()), "k{at}");
         }
         let key = format!("k{}", written - 1 - u64::from(restarted)).into();

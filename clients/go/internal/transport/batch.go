@@ -127,7 +127,7 @@ func settle(sent []*batchedWrite, results []WriteResult) (pending []*batchedWrit
 }
 
 // GetBatch returns the record of each key, or nil if it does not exist.
-func (p *Pool) GetBatch(ctx context.Context, keys [][]byte) ([]*v1.Record, *Error) {
+func (p *Pool) GetBatch(ctx context.Context, keys [][]byte, snapshot string) ([]*v1.Record, *Error) {
 	hashes := make([]uint64, len(keys))
 	for at, key := range keys {
 		hashes[at] = keyhash.Of(key)
@@ -137,8 +137,10 @@ func (p *Pool) GetBatch(ctx context.Context, keys [][]byte) ([]*v1.Record, *Erro
 	p.forEachLeader(ctx, hashes, func(c *call, pending []int) {
 		var err *Error
 		for len(pending) > 0 && err == nil {
-			err = c.read(toLeaderOf(hashes[pending[0]]), func(a attempt) (forwarded hint, err *Error) {
-				pending, forwarded, err = a.getSome(ctx, keys, pending, records)
+			// Any node can read a snapshot, so a success would not show who leads.
+			to := route{toLeader: snapshot == "", hash: hashes[pending[0]]}
+			err = c.read(to, func(a attempt) (forwarded hint, err *Error) {
+				pending, forwarded, err = a.getSome(ctx, keys, snapshot, pending, records)
 				return forwarded, err
 			})
 		}
@@ -158,8 +160,8 @@ func (p *Pool) GetBatch(ctx context.Context, keys [][]byte) ([]*v1.Record, *Erro
 }
 
 // getSome requests the keys at some positions, and stores their records. It returns the positions that are left.
-func (a attempt) getSome(ctx context.Context, keys [][]byte, positions []int, records []*v1.Record) ([]int, hint, *Error) {
-	request := &v1.BatchGetRequest{}
+func (a attempt) getSome(ctx context.Context, keys [][]byte, snapshot string, positions []int, records []*v1.Record) ([]int, hint, *Error) {
+	request := &v1.BatchGetRequest{Snapshot: snapshot}
 	for _, position := range positions {
 		request.Keys = append(request.Keys, keys[position])
 	}

@@ -39,6 +39,8 @@ type call struct {
 	tried      []*node
 	pauses     Backoff
 	maxAttempt time.Duration
+	// isSlow says whether a healthy node may need seconds for the call, so that a shorter attempt would never succeed.
+	isSlow bool
 	// failure best explains why the call has not succeeded yet.
 	failure *Error
 }
@@ -157,7 +159,7 @@ func (c *call) timeFor(chosen *node, now time.Time) time.Duration {
 			}
 		}
 	}
-	if others == 0 {
+	if others == 0 || c.isSlow {
 		return left
 	}
 	return min(left, max(left/time.Duration(untried), minAttempt), c.maxAttempt)

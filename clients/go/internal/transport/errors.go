@@ -31,6 +31,7 @@ const (
 	DeadlineExceeded   = "DEADLINE_EXCEEDED"
 	OutcomeUnknown     = "OUTCOME_UNKNOWN"
 	RequestForgotten   = "REQUEST_FORGOTTEN"
+	SnapshotExpired    = "SNAPSHOT_EXPIRED"
 	Internal           = "INTERNAL"
 )
 

@@ -85,10 +85,26 @@ func hashOf(request *v1.PipelineRequest) uint64 {
 		return keyhash.Of(keyOfWrite(request))
 	}
 	var highest uint64
+	forEachHash(txn, func(hash uint64) { highest = max(highest, hash) })
+	return highest
+}
+
+// hasManyTags reports whether a transaction may be slow. Under contention, it locks its partitions one after the other.
+func hasManyTags(txn *v1.TxnRequest) bool {
+	const few = 16
+	if len(txn.GetConditions())+len(txn.GetThen())+len(txn.GetOtherwise()) <= few {
+		return false
+	}
+	tags := map[uint64]bool{}
+	forEachHash(txn, func(hash uint64) { tags[hash] = true })
+	return len(tags) > few
+}
+
+func forEachHash(txn *v1.TxnRequest, visit func(hash uint64)) {
 	include := func(keys ...[]byte) {
 		for _, key := range keys {
 			if len(key) > 0 {
-				highest = max(highest, keyhash.Of(key))
+				visit(keyhash.Of(key))
 			}
 		}
 	}
@@ -98,7 +114,6 @@ func hashOf(request *v1.PipelineRequest) uint64 {
 	for _, op := range slices.Concat(txn.Then, txn.Otherwise) {
 		include(keyOfWrite(op), op.GetGet().GetKey(), op.GetScan().GetStart())
 	}
-	return highest
 }
 
 func setRequestID(request *v1.PipelineRequest, id []byte, knownRevision uint64) {

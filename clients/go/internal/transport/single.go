@@ -18,7 +18,7 @@ func (p *Pool) Do(ctx context.Context, request *v1.PipelineRequest) (*v1.Pipelin
 		return p.NewWrite(request).Send(ctx)
 	}
 	var to route
-	if request.GetGet().GetConsistency() != v1.Consistency_CONSISTENCY_STALE {
+	if get := request.GetGet(); get.GetConsistency() != v1.Consistency_CONSISTENCY_STALE && get.GetSnapshot() == "" {
 		to = toLeaderOf(hashOf(request))
 	}
 	var response *v1.PipelineResponse
@@ -27,6 +27,13 @@ func (p *Pool) Do(ctx context.Context, request *v1.PipelineRequest) (*v1.Pipelin
 		return forwarded, err
 	})
 	return response, err
+}
+
+// Read makes a call that any node can serve, and that is harmless to repeat.
+func (p *Pool) Read(ctx context.Context, method string, request, response proto.Message) *Error {
+	return p.newCall(ctx, p.Deadline(ctx)).read(route{}, func(a attempt) (hint, *Error) {
+		return a.invoke(ctx, method, request, response)
+	})
 }
 
 // Write takes effect at most once, however often it is sent.
@@ -60,6 +67,7 @@ func (w *Write) IsInDoubt() bool {
 // Send makes attempts until the deadline.
 func (w *Write) Send(ctx context.Context) (*v1.PipelineResponse, *Error) {
 	c := w.pool.newCall(ctx, w.pool.Deadline(ctx))
+	c.isSlow = hasManyTags(w.request.GetTxn())
 	for {
 		a, err := c.next(toLeaderOf(w.hash))
 		if err != nil {

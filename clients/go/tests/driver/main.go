@@ -56,7 +56,7 @@ func main() {
 	var writing sync.Mutex
 	input, output := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
 	for input.More() {
-		var r request
+		r := request{Handle: -1}
 		if err := input.Decode(&r); err != nil {
 			log.Fatal(err)
 		}
@@ -91,8 +91,26 @@ func (d *driver) respond(r request) map[string]any {
 func (d *driver) run(ctx context.Context, r request) (any, error) {
 	handle, _ := d.handles.Load(r.Handle)
 	switch r.Op {
+	case "snapshot":
+		snapshot, err := d.kv.Snapshot(ctx, rushkv.Prefix(r.Prefix))
+		d.handles.Store(r.Handle, snapshot)
+		return nil, err
+	case "audit":
+		if snapshot, ok := handle.(*rushkv.Snapshot); ok {
+			return audit(ctx, snapshot, r.Prefix)
+		}
+		var values [2][]string
+		err := d.kv.TransactReadOnly(ctx, []rushkv.Keys{rushkv.Prefix(r.Prefix)}, func(snapshot *rushkv.Snapshot) (err error) {
+			values, err = audit(ctx, snapshot, r.Prefix)
+			return err
+		})
+		return values, err
 	case "get":
-		record, err := d.kv.Get(ctx, r.Key)
+		get := func(ctx context.Context, key string) (rushkv.Record, error) { return d.kv.Get(ctx, key) }
+		if snapshot, ok := handle.(*rushkv.Snapshot); ok {
+			get = snapshot.Get
+		}
+		record, err := get(ctx, r.Key)
 		if errors.Is(err, rushkv.ErrNotFound) {
 			return nil, nil
 		}
@@ -159,6 +177,22 @@ func (d *driver) run(ctx context.Context, r request) (any, error) {
 		return nil, closeHandle(ctx, handle)
 	}
 	return nil, fmt.Errorf("unknown request %q", r.Op)
+}
+
+func audit(ctx context.Context, snapshot *rushkv.Snapshot, prefix string) (values [2][]string, err error) {
+	var keys []string
+	for record, err := range snapshot.Scan(ctx, rushkv.Prefix(prefix)) {
+		if err != nil {
+			return values, err
+		}
+		keys = append(keys, record.Key)
+		values[0] = append(values[0], string(record.Value))
+	}
+	fetched, err := snapshot.GetMany(ctx, keys...)
+	for _, record := range fetched {
+		values[1] = append(values[1], string(record.Value))
+	}
+	return values, err
 }
 
 func withTTL[O any](r request) []O {
@@ -248,6 +282,8 @@ func closeHandle(ctx context.Context, handle any) error {
 		return handle.Unlock(ctx)
 	case *rushkv.Registration:
 		return handle.Close(ctx)
+	case *rushkv.Snapshot:
+		handle.Close()
 	case *rushkv.Watcher:
 		handle.Close()
 	}
@@ -266,6 +302,7 @@ func kindOf(err error) string {
 		{rushkv.ErrLockTaken, "condition"},
 		{rushkv.ErrUnavailable, "unavailable"},
 		{rushkv.ErrOutcomeUnknown, "unknown"},
+		{rushkv.ErrSnapshotExpired, "expired"},
 		{rushkv.ErrWatchReset, "reset"},
 		{rushkv.ErrLockLost, "lost"},
 	}

@@ -11,7 +11,7 @@
 
 from . import asyncio as asyncio
 from ._arguments import Key, Seconds, Value
-from ._blocking import Client, LiveMap, Lock, Records, Registration, Transaction, Watch, connect
+from ._blocking import Client, LiveMap, Lock, Records, Registration, Snapshot, Transaction, Watch, connect
 from ._errors import (
     AccessDenied,
     BatchFailed,
@@ -22,6 +22,7 @@ from ._errors import (
     LockTaken,
     OutcomeUnknown,
     QuotaExceeded,
+    SnapshotExpired,
     Unavailable,
     WatchReset,
 )
@@ -75,6 +76,8 @@ __all__ = [
     "Registration",
     "Scan",
     "Seconds",
+    "Snapshot",
+    "SnapshotExpired",
     "Touch",
     "Transaction",
     "TxnResult",

@@ -21,6 +21,7 @@ from ._arguments import (
     duration,
     flag,
     integer,
+    key_range,
     optional_ttl,
     several,
     stored,
@@ -49,6 +50,16 @@ _REDIS_NAMES = {
 
 def _key_list(keys: Iterable[Key]) -> list[bytes]:
     return [binary("each item of keys", key) for key in several("keys", keys)]
+
+
+def _scan_limit(limit: int | None) -> int | None:
+    return None if limit is None else integer("limit", limit, 0, 2**63)
+
+
+def _one_key(key: bytes) -> tuple[bytes, bytes]:
+    if not key:
+        raise ValueError("key is empty; a key has at least 1 byte")
+    return key, key + b"\0"
 
 
 def _from_environment(ca_file: Path | None, token_file: Path | None) -> tuple[str, Path | None, Path | None]:
@@ -87,6 +98,7 @@ class BaseClient:
             )
         except _native.Failure as failure:
             raise from_native(failure) from None
+        self._timeout = duration("timeout", timeout) / 1000
         self._parent: BaseClient | None = None
         self._streams: weakref.WeakValueDictionary[int, Stream | BaseLiveMap] = weakref.WeakValueDictionary()
 
@@ -94,6 +106,7 @@ class BaseClient:
         """Return a client that shares the connections of this one, but has another timeout. Closing it only ends what it has begun."""
         other = copy.copy(self)
         other._native, other._parent = self._native.with_timeout(duration("timeout", timeout)), self
+        other._timeout = duration("timeout", timeout) / 1000
         return other
 
     def _is_part_of(self, other: BaseClient) -> bool:
@@ -127,7 +140,17 @@ class BaseClient:
         self, keys: tuple[bytes, bytes], limit: int | None, keys_only: bool, reverse: bool, stale: bool
     ) -> _native.Feed:
         flags = (flag("keys_only", keys_only), flag("reverse", reverse), flag("stale", stale))
-        return self._native.scan(keys, None if limit is None else integer("limit", limit, 0, 2**63), flags)
+        return self._native.scan(keys, _scan_limit(limit), flags)
+
+    def _snapshot(
+        self, prefixes: tuple[Key, ...], keys: Iterable[Key] | None, start: Key | None, end: Key | None
+    ) -> _native.Call[_native.Snapshot]:
+        ranges = [key_range(prefix, None, None) for prefix in prefixes]
+        if keys is not None:
+            ranges += map(_one_key, _key_list(keys))
+        if start is not None or end is not None or (not prefixes and keys is None):
+            ranges.append(key_range("", start, end))
+        return self._native.snapshot(ranges)
 
     def _watch(
         self,
@@ -141,9 +164,7 @@ class BaseClient:
         if key is not None:
             if keys != (b"", b""):
                 raise ValueError("pass either key, or a prefix or a range, but not both")
-            if not (start := binary("key", key)):
-                raise ValueError("key is empty; a key has at least 1 byte")
-            keys = (start, start + b"\0")
+            keys = _one_key(binary("key", key))
         flags = (flag("changes_only", changes_only), flag("keys_only", keys_only), flag("touches", touches))
         return self._native.watch(keys, binary("position", position), flags)
 
@@ -391,6 +412,17 @@ class BaseRegistration:
     def losses(self) -> int:
         """How often the key was deleted or overwritten, or could not be renewed in time."""
         return self._native.losses()
+
+
+class BaseSnapshot:
+    def __init__(self, client: BaseClient, native: _native.Snapshot) -> None:
+        self._client, self._native = client, native
+
+    def _get_many(self, keys: Iterable[Key]) -> _native.Call[list[bytes | None]]:
+        return self._native.get_many(_key_list(keys))
+
+    def _scan(self, keys: tuple[bytes, bytes], limit: int | None, keys_only: bool, reverse: bool) -> _native.Feed:
+        return self._native.scan(keys, _scan_limit(limit), flag("keys_only", keys_only), flag("reverse", reverse))
 
 
 class BaseTransaction:

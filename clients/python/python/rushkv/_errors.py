@@ -62,6 +62,10 @@ class LockLost(Error):
     """The lock was lost before it was released, so someone else may have held it meanwhile."""
 
 
+class SnapshotExpired(Error):
+    """The snapshot has ended. Open a new one, and read everything again."""
+
+
 class WatchReset(Error):
     """The watch has missed changes. If you keep reading it, forget all records: the present ones follow."""
 
@@ -79,6 +83,7 @@ _CLASSES: dict[str, type[Error]] = {
     "PERMISSION_DENIED": AccessDenied,
     "PRECONDITION_FAILED": ConditionFailed,
     "QUOTA_EXCEEDED": QuotaExceeded,
+    "SNAPSHOT_EXPIRED": SnapshotExpired,
     "UNIMPLEMENTED": Error,
 }
 

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Awaitable, Callable, Iterable
 from types import TracebackType
 from typing import Any, TypeVar, cast
 
 from . import _exit
-from ._arguments import ANY_ETAG, Key, Seconds, Value, awaitable, binary, key_range, wait_limit, wrong_type
+from ._arguments import ANY_ETAG, Key, Seconds, Value, awaitable, binary, key_range, several, wait_limit, wrong_type
 from ._base import (
     NOTHING_YET,
     BaseClient,
@@ -23,10 +24,11 @@ from ._base import (
     BaseLock,
     BaseRecords,
     BaseRegistration,
+    BaseSnapshot,
     BaseTransaction,
     BaseWatch,
 )
-from ._errors import ConditionFailed, Error, LockLost
+from ._errors import ConditionFailed, Error, LockLost, SnapshotExpired
 from ._operations import (
     Add,
     Condition,
@@ -43,7 +45,7 @@ from ._operations import (
 from ._values import Event, Outcome, Record, TxnResult, record_or_none
 from ._waiting import wait_for
 
-__all__ = ["Client", "LiveMap", "Lock", "Records", "Registration", "Transaction", "Watch", "connect"]
+__all__ = ["Client", "LiveMap", "Lock", "Records", "Registration", "Snapshot", "Transaction", "Watch", "connect"]
 
 _T = TypeVar("_T")
 
@@ -92,7 +94,7 @@ class Client(BaseClient):
         return record_or_none(await wait_for(self._get(key, ttl, stale)))
 
     async def get_many(self, keys: Iterable[Key]) -> list[bytes | None]:
-        """Return the values of up to 4096 keys, in their order. To read them at one instant, use `txn`."""
+        """Return the values of up to 4096 keys, in their order. To read them at one instant, use `txn` or `snapshot`."""
         return await wait_for(self._get_many(keys))
 
     async def exists(self, key: Key) -> bool:
@@ -165,7 +167,8 @@ class Client(BaseClient):
     ) -> Records:
         """Iterate over the records with a prefix, or from `start` up to but not including `end`, in the order of their keys.
 
-        A scan is no snapshot: it may or may not show the writes that happen meanwhile. The timeout limits each wait for records.
+        Unlike that of a `snapshot`, it may or may not show the writes that happen meanwhile. The timeout limits each wait for
+        records.
         """
         return Records(self, self._scan(key_range(prefix, start, end), limit, keys_only, reverse, stale))
 
@@ -209,6 +212,44 @@ class Client(BaseClient):
         if failure is not None:
             raise failure
         return cast(_T, result)
+
+    async def snapshot(
+        self, *prefixes: Key, keys: Iterable[Key] | None = None, start: Key | None = None, end: Key | None = None
+    ) -> Snapshot:
+        """Keep some keys readable as they are at one instant during this call. Without arguments, these are all keys.
+
+        If the keys keep changing, writes to them wait briefly while the snapshot is opened. Reading it delays no write.
+
+        Args:
+            prefixes, keys: Include the keys with these prefixes, and these single keys: up to 1024 in total.
+            start, end: Include the keys from `start` up to but not including `end`.
+        """
+        return Snapshot(self, await wait_for(self._snapshot(prefixes, keys, start, end)))
+
+    async def transact_read_only(
+        self,
+        function: Callable[[Snapshot], Awaitable[_T]],
+        *prefixes: Key,
+        keys: Iterable[Key] | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+    ) -> _T:
+        """Run a function on a `snapshot` with these arguments, and return its result.
+
+        Unlike that of `transact`, it can read any number of keys, and no write makes it run again. It does run again if it raises
+        `SnapshotExpired`, until the timeout.
+        """
+        if not callable(function):
+            raise wrong_type("function", "callable", function)
+        keys = None if keys is None else list(several("keys", keys))
+        deadline = time.monotonic() + self._timeout
+        while True:
+            try:
+                async with await self.snapshot(*prefixes, keys=keys, start=start, end=end) as snapshot:
+                    return cast(_T, await awaitable(function(snapshot)))
+            except SnapshotExpired:
+                if time.monotonic() >= deadline:
+                    raise
 
     async def watch(
         self,
@@ -427,6 +468,52 @@ class Registration(BaseRegistration):
         except Error:
             if error is None:
                 raise
+
+
+class Snapshot(BaseSnapshot):
+    """The result of `snapshot`. Close it or just drop it when you are done. A forked child can't read it.
+
+    Reading it never returns newer data, but can raise:
+        SnapshotExpired: It was closed or not read for 30 seconds, too many of its records were overwritten, or one of its nodes has
+            restarted or lost a replica.
+        InvalidArgument: It does not contain the keys.
+    """
+
+    async def get(self, key: Key) -> bytes | None:
+        """Return the value that a key had, or None."""
+        record = await self.get_record(key)
+        return None if record is None else record.value
+
+    async def get_record(self, key: Key) -> Record | None:
+        """Return the record that a key had, or None."""
+        return record_or_none(await wait_for(self._native.get(binary("key", key))))
+
+    async def get_many(self, keys: Iterable[Key]) -> list[bytes | None]:
+        """Return the values that up to 4096 keys had, in their order."""
+        return await wait_for(self._get_many(keys))
+
+    def scan(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        keys_only: bool = False,
+        reverse: bool = False,
+    ) -> Records:
+        """Iterate over the records that a prefix or a range had, like the client's `scan`."""
+        return Records(self._client, self._scan(key_range(prefix, start, end), limit, keys_only, reverse))
+
+    async def close(self) -> None:
+        """End the snapshot. If the cluster does not respond, it ends after 30 seconds."""
+        await wait_for(self._native.close())
+
+    async def __aenter__(self) -> Snapshot:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
 
 class Transaction(BaseTransaction):

@@ -18,6 +18,9 @@ use tonic::metadata::MetadataMap;
 use super::{Caller, Kind, update_health, with_endpoint};
 use crate::endpoints::Endpoint;
 
+/// A transaction with more tags may be slow.
+const FEW_TAGS_MAX: usize = 16;
+
 impl Caller<'_> {
     /// Waits for the response to a call that was sent through a pipeline. Returns the same result as
     /// [`Caller::attempt`], or `None` if the server ended the pipeline before it read the call. In that case, the call
@@ -59,6 +62,10 @@ pub(crate) trait Pipelined: Clone {
     /// Returns the approximate size of the request in bytes.
     fn bytes(&self) -> usize;
     fn call(&self) -> Call;
+    /// Returns whether a healthy node may need seconds for it, so that a shorter attempt would never succeed.
+    fn is_slow(&self) -> bool {
+        false
+    }
     /// Converts the outcome to the response. Returns `None` if the outcome belongs to a different kind of call.
     fn answer(outcome: Outcome) -> Option<Self::Output>;
 }
@@ -113,6 +120,11 @@ impl Pipelined for (crate::Txn, Attempt) {
 
     fn call(&self) -> Call {
         Call::Txn(self.0.to_wire(Some(self.1)))
+    }
+
+    /// Under contention, a transaction locks its partitions one after the other.
+    fn is_slow(&self) -> bool {
+        self.0.accesses().count() > FEW_TAGS_MAX && self.0.tags().len() > FEW_TAGS_MAX
     }
 
     fn answer(outcome: Outcome) -> Option<v1::TxnResponse> {

@@ -40,7 +40,8 @@ impl Client {
     ///
     /// All reads see the same state, and the closure's own writes. These take effect together when the closure returns `Ok`,
     /// unless something that it has read has changed. Then, and only then, the closure runs again, so it should have no other
-    /// effects. The client's timeout covers all runs.
+    /// effects. The client's timeout covers all runs. For a closure that only reads, see
+    /// [`transact_read_only`](Client::transact_read_only).
     ///
     /// # Errors
     ///

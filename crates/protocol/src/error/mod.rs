@@ -62,6 +62,8 @@ pub enum Reason {
     OutcomeUnknown,
     /// The node did not carry out a write, because it no longer knows whether an earlier attempt took place.
     RequestForgotten,
+    /// The snapshot has ended, or was never opened by this user. The message says why, if the node knows.
+    SnapshotExpired,
     /// The node's replica of the partition is corrupted and can't be read.
     ReplicaCorrupted,
     /// The partition's replicas differ, and no majority of them agrees. The partition only serves stale reads.
@@ -136,7 +138,7 @@ pub const DOMAIN: &str = "rushkv";
 ///
 /// A reason with an unknown outcome never uses the status `UNAVAILABLE` (invariant 10), because proxies and gRPC's own
 /// retry policies retry calls that fail with this status. The write could then happen twice.
-pub const TABLE: [Row; 21] = {
+pub const TABLE: [Row; 22] = {
     use Happened::{No, Unknown};
     use Reason::*;
     use tonic::Code;
@@ -306,6 +308,15 @@ pub const TABLE: [Row; 21] = {
             "if there was none, send the write again with the known_revision from the metadata; otherwise, read the key",
         ),
         row(
+            SnapshotExpired,
+            "SNAPSHOT_EXPIRED",
+            Code::Aborted,
+            No,
+            5,
+            "the snapshot has ended",
+            "open a new snapshot, and read everything again",
+        ),
+        row(
             ReplicaCorrupted,
             "REPLICA_CORRUPTED",
             Code::DataLoss,
@@ -360,6 +371,7 @@ impl Reason {
             PermissionDenied => StatusCode::FORBIDDEN,
             NotFound => StatusCode::NOT_FOUND,
             ClusterRefused => StatusCode::CONFLICT,
+            SnapshotExpired => StatusCode::GONE,
             PreconditionFailed => StatusCode::PRECONDITION_FAILED,
             TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Overloaded => StatusCode::TOO_MANY_REQUESTS,
@@ -411,6 +423,8 @@ pub enum Refusal {
     NeedsRoom { bytes: usize },
     /// The call was authorized with users that are older than this revision.
     UsersOutdated { revision: u64 },
+    /// A transaction has read a record that has expired, but that a shared lock keeps alive.
+    KeptAlive,
 }
 
 /// A result whose error type is [`Error`] by default.

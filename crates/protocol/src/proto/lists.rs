@@ -11,7 +11,8 @@ use super::v1;
 use crate::error::Result;
 use crate::limits::{
     ANCESTORS_MAX, BATCH_OPERATIONS_MAX, MEMBERS_MAX, PARTITIONS_MAX, PEER_FRAME_MESSAGES_MAX, QUOTAS_MAX,
-    REVOCATIONS_MAX, RULES_PER_USER_MAX, TOKENS_PER_USER_MAX, TXN_ITEMS_MAX, USERS_MAX, check_size,
+    REVOCATIONS_MAX, RULES_PER_USER_MAX, SNAPSHOT_RANGES_MAX, TOKENS_PER_USER_MAX, TXN_ITEMS_MAX, USERS_MAX,
+    check_size,
 };
 
 /// What a list contains.
@@ -39,6 +40,8 @@ pub(super) fn check<M: 'static>(message: &[u8]) -> Result<()> {
         "keys",
     )?;
     list(of::<M, v1::ScanRequest>(message), &[9], Numbers, "the scan skips", partitions_max, "partitions")?;
+    let snapshot = of::<M, v1::OpenSnapshotRequest>(message);
+    list(snapshot, &[1], Records, "the snapshot has", SNAPSHOT_RANGES_MAX, "ranges")?;
     for (field, unit) in [(1, "conditions"), (2, "operations"), (3, "operations")] {
         let txn = |txn, path: &[u32]| list(txn, path, Records, "the transaction has", TXN_ITEMS_MAX, unit);
         txn(of::<M, v1::TxnRequest>(message), &[field])?;

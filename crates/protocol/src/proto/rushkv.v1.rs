@@ -174,6 +174,9 @@ pub struct GetRequest {
     pub key: ::prost::bytes::Bytes,
     #[prost(enumeration = "Consistency", tag = "2")]
     pub consistency: i32,
+    /// Read from this snapshot, which must contain the key. Can't be combined with consistency, or used in a transaction.
+    #[prost(string, tag = "3")]
+    pub snapshot: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetResponse {
@@ -215,6 +218,9 @@ pub struct ScanRequest {
     /// the client waits for a message.
     #[prost(uint32, tag = "10")]
     pub message_timeout_ms: u32,
+    /// Read from this snapshot, which must contain the range. Can't be combined with consistency or skip_partitions.
+    #[prost(string, tag = "11")]
+    pub snapshot: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScanResponse {
@@ -310,6 +316,9 @@ pub struct BatchGetRequest {
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(enumeration = "Consistency", tag = "2")]
     pub consistency: i32,
+    /// As in GetRequest.
+    #[prost(string, tag = "3")]
+    pub snapshot: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BatchGetResult {
@@ -339,6 +348,37 @@ pub struct BatchGetResponse {
     #[prost(message, repeated, tag = "1")]
     pub results: ::prost::alloc::vec::Vec<BatchGetResult>,
 }
+/// Either a key, or a prefix, or start (inclusive) and end (exclusive). If all are empty, the range has all keys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyRange {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub start: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub end: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OpenSnapshotRequest {
+    /// Up to 1024, with a total size of up to 256 KiB. Without any, the snapshot has all keys.
+    #[prost(message, repeated, tag = "1")]
+    pub ranges: ::prost::alloc::vec::Vec<KeyRange>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenSnapshotResponse {
+    /// Opaque. Only the user who has opened the snapshot can use it.
+    #[prost(string, tag = "1")]
+    pub snapshot: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CloseSnapshotRequest {
+    #[prost(string, tag = "1")]
+    pub snapshot: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CloseSnapshotResponse {}
 /// A transaction can read 32 ranges, 4096 records and 16 MiB, write 3 MiB and return 3 MiB. Beyond that, it fails with
 /// TOO_LARGE.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -469,7 +509,8 @@ pub struct TxnResponse {
     /// 1 KiB of results, if it is repeated or if the node has no memory for them.
     #[prost(bool, tag = "4")]
     pub results_lost: bool,
-    /// The position of the first condition that does not hold, starting at 0. Not set if all hold.
+    /// The position of the first condition that does not hold, starting at 0. Not set if all hold. While other calls write to
+    /// the keys, a transaction with several tags and an empty "otherwise" may name a later one that does not hold.
     #[prost(uint32, optional, tag = "5")]
     pub failed_condition: ::core::option::Option<u32>,
 }
@@ -887,8 +928,7 @@ pub mod kv_client {
             self.inner.unary(req, path, codec).await
         }
         /// Streams the records of a range in key order. To resume an interrupted stream, pass the page_token of the last
-        /// message. A scan is not a snapshot: only the records of one partition within one message come from the same
-        /// consistent view.
+        /// message. Without a snapshot, only the records of one partition within one message are from the same instant.
         pub async fn scan(
             &mut self,
             request: impl tonic::IntoRequest<super::ScanRequest>,
@@ -976,6 +1016,58 @@ pub mod kv_client {
             let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Kv/Txn");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Kv", "Txn"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Keeps some keys readable as they are at one instant during this call. Pass the result to Get, BatchGet and Scan, on
+        /// any node. Needs the right to read all these keys. If they keep changing, writes to them wait briefly, usually for a few
+        /// milliseconds. A snapshot ends after 30 s without a read, if a node that has it restarts or loses a replica, or if too
+        /// many of its records are overwritten. Reads then fail with SNAPSHOT_EXPIRED, and never return newer data.
+        pub async fn open_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::OpenSnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::OpenSnapshotResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Kv/OpenSnapshot",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Kv", "OpenSnapshot"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Ends a snapshot, and frees its memory. Succeeds if it has ended already.
+        pub async fn close_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CloseSnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CloseSnapshotResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Kv/CloseSnapshot",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Kv", "CloseSnapshot"));
             self.inner.unary(req, path, codec).await
         }
         /// Streams the present records of a key, a prefix or a range, then "synced", and then each change once, or else a
@@ -1080,8 +1172,7 @@ pub mod kv_server {
             + std::marker::Send
             + 'static;
         /// Streams the records of a range in key order. To resume an interrupted stream, pass the page_token of the last
-        /// message. A scan is not a snapshot: only the records of one partition within one message come from the same
-        /// consistent view.
+        /// message. Without a snapshot, only the records of one partition within one message are from the same instant.
         async fn scan(
             &self,
             request: tonic::Request<super::ScanRequest>,
@@ -1112,6 +1203,25 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::TxnRequest>,
         ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status>;
+        /// Keeps some keys readable as they are at one instant during this call. Pass the result to Get, BatchGet and Scan, on
+        /// any node. Needs the right to read all these keys. If they keep changing, writes to them wait briefly, usually for a few
+        /// milliseconds. A snapshot ends after 30 s without a read, if a node that has it restarts or loses a replica, or if too
+        /// many of its records are overwritten. Reads then fail with SNAPSHOT_EXPIRED, and never return newer data.
+        async fn open_snapshot(
+            &self,
+            request: tonic::Request<super::OpenSnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::OpenSnapshotResponse>,
+            tonic::Status,
+        >;
+        /// Ends a snapshot, and frees its memory. Succeeds if it has ended already.
+        async fn close_snapshot(
+            &self,
+            request: tonic::Request<super::CloseSnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CloseSnapshotResponse>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the Watch method.
         type WatchStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::WatchResponse, tonic::Status>,
@@ -1591,6 +1701,92 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TxnSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Kv/OpenSnapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct OpenSnapshotSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::OpenSnapshotRequest>
+                    for OpenSnapshotSvc<T> {
+                        type Response = super::OpenSnapshotResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::OpenSnapshotRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::open_snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = OpenSnapshotSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Kv/CloseSnapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct CloseSnapshotSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::CloseSnapshotRequest>
+                    for CloseSnapshotSvc<T> {
+                        type Response = super::CloseSnapshotResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CloseSnapshotRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::close_snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CloseSnapshotSvc(inner);
                         let codec = crate::proto::codec::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -5,12 +5,13 @@ static ADD_TOKEN_REQUEST: Schema = Schema { name: "AddTokenRequest", fields: &[(
 static ADD_USER_REQUEST: Schema = Schema { name: "AddUserRequest", fields: &[(1, None), (2, None), (3, Some(&NEW_TOKEN))] };
 static APPLY_PLAN_REQUEST: Schema = Schema { name: "ApplyPlanRequest", fields: &[(1, None)] };
 static APPLY_USERS_REQUEST: Schema = Schema { name: "ApplyUsersRequest", fields: &[(1, Some(&DECLARED_USER)), (2, None), (3, None), (4, Some(&DECLARED_QUOTAS))] };
-static BATCH_GET_REQUEST: Schema = Schema { name: "BatchGetRequest", fields: &[(1, None), (2, None)] };
+static BATCH_GET_REQUEST: Schema = Schema { name: "BatchGetRequest", fields: &[(1, None), (2, None), (3, None)] };
 static BATCH_WRITE_REQUEST: Schema = Schema { name: "BatchWriteRequest", fields: &[(1, Some(&WRITE_OPERATION)), (2, None), (3, None)] };
 static BEGIN_RESTORE_REQUEST: Schema = Schema { name: "BeginRestoreRequest", fields: &[(1, Some(&RESTORE)), (2, None), (3, None)] };
 static CHANGE: Schema = Schema { name: "Change", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None), (7, None), (8, None), (9, None), (10, None), (11, None)] };
 static CHECK_CONSISTENCY_REQUEST: Schema = Schema { name: "CheckConsistencyRequest", fields: &[(1, None)] };
 static CLEAR_PARTITION_REQUEST: Schema = Schema { name: "ClearPartitionRequest", fields: &[(1, None), (2, None), (3, None)] };
+static CLOSE_SNAPSHOT_REQUEST: Schema = Schema { name: "CloseSnapshotRequest", fields: &[(1, None)] };
 static COMPACT_REQUEST: Schema = Schema { name: "CompactRequest", fields: &[(1, None)] };
 static CONDITION: Schema = Schema { name: "Condition", fields: &[(1, None), (2, None), (8, None), (9, None), (3, None), (4, None), (5, None), (6, None), (7, Some(&UNCHANGED))] };
 static CONTROL_MOVES_REQUEST: Schema = Schema { name: "ControlMovesRequest", fields: &[(1, None), (2, None), (3, None)] };
@@ -20,11 +21,12 @@ static DECLARED_USER: Schema = Schema { name: "DeclaredUser", fields: &[(1, None
 static DELETE_REQUEST: Schema = Schema { name: "DeleteRequest", fields: &[(1, None), (2, Some(&PRECONDITION)), (3, None), (4, None)] };
 static DRAIN_REQUEST: Schema = Schema { name: "DrainRequest", fields: &[(1, None), (2, None)] };
 static FINISH_RESTORE_REQUEST: Schema = Schema { name: "FinishRestoreRequest", fields: &[(1, None), (2, None), (3, Some(&SAVED_USER)), (4, Some(&SETTING)), (5, Some(&SAVED_REVOCATIONS)), (6, Some(&QUOTA))] };
-static GET_REQUEST: Schema = Schema { name: "GetRequest", fields: &[(1, None), (2, None)] };
+static GET_REQUEST: Schema = Schema { name: "GetRequest", fields: &[(1, None), (2, None), (3, None)] };
 static IDENTIFY_REQUEST: Schema = Schema { name: "IdentifyRequest", fields: &[] };
 static IMPORT_RECORDS_REQUEST: Schema = Schema { name: "ImportRecordsRequest", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, Some(&CHANGE))] };
 static INFO_REQUEST: Schema = Schema { name: "InfoRequest", fields: &[] };
 static JOIN_REQUEST: Schema = Schema { name: "JoinRequest", fields: &[(1, None)] };
+static KEY_RANGE: Schema = Schema { name: "KeyRange", fields: &[(1, None), (2, None), (3, None), (4, None)] };
 static LEASE_TARGET_REQUEST: Schema = Schema { name: "LeaseTargetRequest", fields: &[(1, None), (4, None), (2, None), (3, None)] };
 static LEAVE_REQUEST: Schema = Schema { name: "LeaveRequest", fields: &[(1, None)] };
 static LIST_AUDIT_LOG_REQUEST: Schema = Schema { name: "ListAuditLogRequest", fields: &[] };
@@ -33,6 +35,7 @@ static LIST_QUOTAS_REQUEST: Schema = Schema { name: "ListQuotasRequest", fields:
 static LIST_USERS_REQUEST: Schema = Schema { name: "ListUsersRequest", fields: &[] };
 static LOCATE_KEY_REQUEST: Schema = Schema { name: "LocateKeyRequest", fields: &[(1, None)] };
 static NEW_TOKEN: Schema = Schema { name: "NewToken", fields: &[(1, None), (2, None)] };
+static OPEN_SNAPSHOT_REQUEST: Schema = Schema { name: "OpenSnapshotRequest", fields: &[(1, Some(&KEY_RANGE))] };
 static OVERVIEW_REQUEST: Schema = Schema { name: "OverviewRequest", fields: &[] };
 static PIPELINE_REQUEST: Schema = Schema { name: "PipelineRequest", fields: &[(1, None), (2, None), (3, Some(&PUT_REQUEST)), (4, Some(&DELETE_REQUEST)), (5, Some(&GET_REQUEST)), (6, Some(&TOUCH_REQUEST)), (7, Some(&ADD_REQUEST)), (9, Some(&TXN_REQUEST))] };
 static PLAN_CHANGE_REQUEST: Schema = Schema { name: "PlanChangeRequest", fields: &[(1, None)] };
@@ -48,7 +51,7 @@ static REVOKE_TOKEN_REQUEST: Schema = Schema { name: "RevokeTokenRequest", field
 static SAVED_REVOCATIONS: Schema = Schema { name: "SavedRevocations", fields: &[(1, None), (2, None)] };
 static SAVED_TOKEN: Schema = Schema { name: "SavedToken", fields: &[(1, None), (2, None), (3, None), (4, None)] };
 static SAVED_USER: Schema = Schema { name: "SavedUser", fields: &[(1, None), (2, None), (3, Some(&SAVED_TOKEN))] };
-static SCAN_REQUEST: Schema = Schema { name: "ScanRequest", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None), (7, None), (8, None), (9, None), (10, None)] };
+static SCAN_REQUEST: Schema = Schema { name: "ScanRequest", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None), (7, None), (8, None), (9, None), (10, None), (11, None)] };
 static SCRUB_REQUEST: Schema = Schema { name: "ScrubRequest", fields: &[] };
 static SETTING: Schema = Schema { name: "Setting", fields: &[(1, None), (2, None)] };
 static SET_QUOTA_REQUEST: Schema = Schema { name: "SetQuotaRequest", fields: &[(1, None), (2, None), (3, None)] };
@@ -76,6 +79,8 @@ fn schema_of<M: 'static>() -> Option<&'static Schema> {
     if TypeId::of::<M>() == TypeId::of::<v1::BatchWriteRequest>() { return Some(&BATCH_WRITE_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::BatchGetRequest>() { return Some(&BATCH_GET_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::TxnRequest>() { return Some(&TXN_REQUEST); }
+    if TypeId::of::<M>() == TypeId::of::<v1::OpenSnapshotRequest>() { return Some(&OPEN_SNAPSHOT_REQUEST); }
+    if TypeId::of::<M>() == TypeId::of::<v1::CloseSnapshotRequest>() { return Some(&CLOSE_SNAPSHOT_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::WatchRequest>() { return Some(&WATCH_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::PipelineRequest>() { return Some(&PIPELINE_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::InfoRequest>() { return Some(&INFO_REQUEST); }

@@ -109,7 +109,8 @@ pub enum OpResult {
 pub struct TxnOutcome {
     /// Whether all conditions held.
     pub succeeded: bool,
-    /// The index of the first of the [conditions](Txn::conditions) that does not hold.
+    /// The index of the first of the [conditions](Txn::conditions) that does not hold. While other calls write to the keys,
+    /// a transaction with several tags and an empty `otherwise` may name a later one that does not hold.
     pub failed_condition: Option<usize>,
     /// The revision of all writes of the transaction, at which it also read. It is 0 if the keys have several tags, because
     /// each tag then has its own.

@@ -90,7 +90,7 @@ fn condition_from_wire(v1::Condition { key, test }: v1::Condition) -> Result<Con
 fn op_to_wire(op: &Op) -> v1::TxnOperation {
     let operation = match op.clone() {
         Op::Write(write) => write.to_wire(None).into(),
-        Op::Get(key) => Operation::Get(v1::GetRequest { key, consistency: 0 }),
+        Op::Get(key) => Operation::Get(v1::GetRequest { key, ..Default::default() }),
         Op::Scan { keys: Keys { start, end }, limit, keys_only, reverse } => {
             Operation::Scan(v1::TxnScan { prefix: Bytes::new(), start, end, limit, keys_only, reverse })
         }
@@ -100,9 +100,11 @@ fn op_to_wire(op: &Op) -> v1::TxnOperation {
 
 fn op_from_wire(operation: v1::TxnOperation) -> Result<Op> {
     match operation.operation {
-        Some(Operation::Get(v1::GetRequest { key, consistency: 0 })) => Ok(Op::Get(key)),
+        Some(Operation::Get(v1::GetRequest { key, consistency: 0, snapshot })) if snapshot.is_empty() => {
+            Ok(Op::Get(key))
+        }
         Some(Operation::Get(_)) => {
-            invalid("a get in a transaction is always linearizable; omit its consistency")
+            invalid("a get in a transaction is always linearizable; omit its consistency and its snapshot")
         }
         Some(Operation::Scan(v1::TxnScan { prefix, start, end, limit, keys_only, reverse })) => {
             Ok(Op::Scan { keys: Keys::from_wire(prefix, start, end)?, limit, keys_only, reverse })

@@ -205,7 +205,7 @@ impl Proposer {
     /// Leaves the proposals that may enter the log in `batch`, and returns those that have to wait for a lock.
     fn pass_gate(&self, batch: &mut Vec<Proposal>) -> Vec<Proposal> {
         batch.iter_mut().for_each(|one| one.lock_wait = None);
-        let needs_gate = |one: &Proposal| matches!(one.demand.needs, Needs::Lock(_) | Needs::Decide(_));
+        let needs_gate = |one: &Proposal| matches!(one.demand.needs, Needs::Lock(_));
         let Some(gate) = self.gate.as_ref().filter(|gate| !gate.is_open() || batch.iter().any(needs_gate))
         else {
             return Vec::new();
@@ -281,7 +281,7 @@ impl Proposer {
         if let Some(request) = request {
             caller = self.requests.admit(request, &bytes, self.term, caller)?;
         }
-        let stamp = self.stamper.as_mut().and_then(|stamper| stamper.stamp(&bytes));
+        let stamp = self.stamper.as_mut().and_then(|stamper| stamper.stamp(&bytes, now));
         let request = request.map(|request| request.id);
         Some((Command { stamp, request, bytes }, Proposed { caller, request }))
     }

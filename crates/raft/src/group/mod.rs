@@ -423,16 +423,6 @@ impl Group {
         }
     }
 
-    /// Waits for the proposals in flight. New ones stay in the queue until the result is dropped.
-    pub async fn hold_proposals(&self) -> impl Send + use<> {
-        (self.metrics.hold_seconds.start_timer(), self.proposal_gate.clone().write_owned().await)
-    }
-
-    /// Waits for the proposals in flight.
-    pub async fn flush_proposals(&self) {
-        drop(self.proposal_gate.write().await);
-    }
-
     /// Starts a linearizable read. The returned keyspace contains every write that was acknowledged before this call.
     pub async fn read(&self, deadline: Instant) -> Result<Keyspace, ReadError> {
         if let Some(why) = self.damage() {

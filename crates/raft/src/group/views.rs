@@ -9,10 +9,15 @@ use crate::state::state_machine::{StateMachine, blocking};
 use crate::{Keyspace, KeyspaceView};
 
 impl Group {
-    /// Opens a view, and returns the index of the last entry in it. Returns `None` if the replica has stopped, or is busy
-    /// until the deadline.
-    pub async fn view(&self, deadline: Instant) -> Option<storage::Result<(KeyspaceView, u64)>> {
-        timeout_at(deadline, self.with_machine(StateMachine::view)).await.ok()?
+    /// Opens a view, and calls `look` with the index of the last entry in it, before the next one is applied. `look` must not
+    /// block. Returns `None` if the replica has stopped, or is busy until the deadline.
+    pub async fn view<T: Send + 'static>(
+        &self,
+        look: impl FnOnce(u64) -> T + Send + 'static,
+        deadline: Instant,
+    ) -> Option<storage::Result<(KeyspaceView, T)>> {
+        let open = |machine: &StateMachine| machine.view().map(|(view, index)| (view, look(index)));
+        timeout_at(deadline, self.with_machine(open)).await.ok()?
     }
 
     /// Calls `look` while no entry is being applied. It may block briefly. Returns `None` if the replica has stopped.

@@ -316,7 +316,7 @@ pub(super) fn find_expired(
 }
 
 /// Splits an expiry index key into the expiry and the record's key.
-fn split_index_key(mut index_key: Bytes) -> Result<(u64, Bytes), Malformed> {
+pub(super) fn split_index_key(mut index_key: Bytes) -> Result<(u64, Bytes), Malformed> {
     match index_key.len() {
         0..9 => Err(Malformed::new("expiry index", "a key is too short")),
         _ => {

@@ -107,7 +107,7 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         succeeded: true,
         intents: vec![IntentId { partition: PartitionId(3), index: 4 }],
     };
-    let tags = [(7, super::Keys::one(key.clone()))].into();
+    let tags = [(7, Some(super::Keys::one(key.clone())))].into();
     let lock = Lock { attempt, home: PartitionId(3), user: 4, revision: 5, stamp: 6, tags };
     let intent = Intent { lock, then: records.clone(), otherwise: Changed::new() };
     let released = Released { intent: 2, revision: 3, stamp: 4, records: records.clone() };

@@ -277,7 +277,7 @@ impl Machine {
         }))
     }
 
-    /// Replaces the stored record of a key, and updates the totals, the expiry index and the feed.
+    /// Replaces the stored record of a key, and updates the totals, the expiry index, the feed and the pins.
     fn replace(
         &mut self,
         (index, at): (u64, Moment),
@@ -289,6 +289,7 @@ impl Machine {
         let replaced = old.as_ref().map(|old| (old, self.summary.subtract(&key, old) as u64));
         self.feed.record(&key, replaced, new.as_ref(), self.assignments.revision(index), at);
         self.totals.usage.replace(&key, old.as_ref(), new.as_ref());
+        self.totals.pending.pins.keep(&key, old.as_ref());
         if old.is_some() || new.is_some() {
             self.last_change = self.last_change.max(index);
         }
@@ -461,6 +462,7 @@ impl rushkv_raft::Machine for Machine {
         self.tombstones.clear();
         self.feed.pause();
         self.totals.usage.forget();
+        self.totals.pending.pins.end_all();
         (self.changed, self.written) = (false, false);
         self.assignments = decode_value(keyspace.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
         // Stale reads need it even if the rest is corrupted.

@@ -65,6 +65,10 @@ pub fn time_in(view: &KeyspaceView) -> Result<u64, StateError> {
     decode_now(view.get(TIME)?)
 }
 
+pub(super) fn has_expiring_records(view: &KeyspaceView) -> Result<bool, StateError> {
+    Ok(decode_value(view.get(TIME)?, Time::decode)?.is_some_and(|time| time.expiring > 0))
+}
+
 /// Reads the stored record of a key, which may have expired.
 pub fn stored_in(view: &KeyspaceView, key: &[u8]) -> Result<Option<Record>, StateError> {
     live(key, view.get(&record_key(key))?)

@@ -29,7 +29,7 @@ impl Target {
         match self {
             Target::Cluster(client) => client.get(key).await,
             Target::Node(channel) => {
-                let request = request(GetRequest { key: key.into(), consistency: 0 }, READ_TIMEOUT);
+                let request = request(GetRequest { key: key.into(), ..Default::default() }, READ_TIMEOUT);
                 let response = KvClient::new(channel.clone()).get(request).await.map_err(failed)?;
                 Ok(response.into_inner().record.map(Record::from))
             }

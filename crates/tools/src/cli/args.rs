@@ -69,6 +69,12 @@ Example:
   rushkv-cli txn --if '{u1}/plan value free' \
       --then 'put {u1}/plan pro' --then 'incr {u1}/credits 100' --else 'get {u1}/plan'";
 
+const SNAPSHOT_EXAMPLES: &str = r"Example:
+  id=$(rushkv-cli snapshot account/ total)
+  rushkv-cli scan account/ --snapshot $id
+  rushkv-cli get total --snapshot $id
+  rushkv-cli snapshot --close $id";
+
 /// Read and write data in a RushKV cluster; import, export and benchmark it
 #[derive(Debug, Clone, Parser)]
 #[command(name = "rushkv-cli", version, max_term_width = 100, after_long_help = format!("{}\n\n{}", EXAMPLES, terminal::fault::exit_code_help()))]
@@ -132,6 +138,12 @@ pub enum Command {
     /// escaped as by scan; -o json prints them exactly.
     #[command(after_help = TXN_EXAMPLES)]
     Txn(Txn),
+    /// Keep keys readable as they are now, and print an id for get and scan
+    ///
+    /// The snapshot ends after 30 s without a read, if too many of its keys are overwritten, or if a node restarts. Reads then
+    /// exit with 5, and never print newer data.
+    #[command(after_help = SNAPSHOT_EXAMPLES)]
+    Snapshot(Snapshot),
     /// Print the present records, and then each change
     ///
     /// Each line starts with put, delete, expire or touch, followed by the key and the value, or is one of these words.
@@ -182,7 +194,8 @@ pub enum Command {
     /// Export keys and values to a file
     ///
     /// Writes JSON lines in key order, in the format that import reads. The file contains every key that exists during
-    /// the whole export. If a key is written during the export, the file contains its old or its new state. If a key
+    /// the whole export. If a key is written during the export, the file contains its old or its new state,
+    /// unless you use --snapshot. If a key
     /// expires, the file contains its remaining time. The first line contains the time of the export, and the last one the
     /// number of keys and a checksum.
     ///
@@ -198,9 +211,8 @@ impl Command {
         match self {
             Put(_) | Get(_) | Exists(_) | Touch(_) | Ttl(_) | Incr(_) | Persist(_) => true,
             Delete(delete) => delete.prefix.is_none(),
-            Txn(_) | Watch(_) | Lock(_) | Scan(_) | Cluster | Stats | Bench(_) | Import(_) | Export(_) => {
-                false
-            }
+            Txn(_) | Snapshot(_) | Watch(_) | Lock(_) | Scan(_) | Cluster | Stats | Bench(_) | Import(_)
+            | Export(_) => false,
         }
     }
 
@@ -276,6 +288,9 @@ pub struct Get {
     /// Also set the time until the key expires: 500ms, 30s, 12h, 90d
     #[arg(long, value_name = "TIME", value_parser = text::duration, conflicts_with = "stale")]
     pub touch: Option<Duration>,
+    /// Read from this snapshot, which the command snapshot has opened
+    #[arg(long, value_name = "ID", conflicts_with_all = ["stale", "touch"])]
+    pub snapshot: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, ClapArgs)]
@@ -435,6 +450,19 @@ pub struct Scan {
     /// Read from any replica, without a majority; the data may be out of date
     #[arg(long)]
     pub stale: bool,
+    /// Read from this snapshot, which the command snapshot has opened
+    #[arg(long, value_name = "ID", conflicts_with = "stale")]
+    pub snapshot: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, ClapArgs)]
+pub struct Snapshot {
+    /// Include the keys with these prefixes [default: all keys]
+    #[arg(value_name = "PREFIX")]
+    pub prefixes: Vec<OsString>,
+    /// Close this snapshot instead
+    #[arg(long, value_name = "ID", conflicts_with = "prefixes")]
+    pub close: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -559,6 +587,9 @@ pub struct Export {
     /// Export only keys with this prefix
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
+    /// Export all keys as they are at one instant
+    #[arg(long)]
+    pub snapshot: bool,
     /// Replace the file if it exists
     #[arg(long)]
     pub force: bool,

@@ -150,6 +150,7 @@ impl Session {
             | Command::Incr(_) => commands::write::run(self, commands::write::of_command(command)?).await?,
             Command::Exists(args) => commands::data::exists(self, args).await?,
             Command::Txn(args) => commands::txn::run(self, args).await?,
+            Command::Snapshot(args) => commands::snapshot::run(self, args).await?,
             Command::Watch(args) => commands::watch::run(self, args).await?,
             Command::Ttl(args) => commands::data::ttl(self, args).await?,
             Command::Lock(args) => commands::lock::run(self, args).await?,

@@ -246,7 +246,7 @@ mod tests {
             (r#"{"then":[{},7]}"#, "then[1]: expected a JSON object, but found '7'"),
             (
                 r#"{"then":[{"get":{"kee":"k"}}]}"#,
-                "then[0].get.kee: unknown field; use one of: key, consistency",
+                "then[0].get.kee: unknown field; use one of: key, consistency, snapshot",
             ),
             (
                 r#"{"then":[{"get":{"key_base64":"!"}}]}"#,

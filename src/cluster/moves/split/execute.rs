@@ -452,8 +452,10 @@ impl Job {
         &self,
         read: impl FnOnce(&KeyspaceView) -> Result<T, kv::StateError> + Send + 'static,
     ) -> Result<T> {
-        let (view, _) =
-            self.replicas.leader_view(self.id, &self.replica, Instant::now() + STEP_TIMEOUT).await?;
+        let (view, _) = self
+            .replicas
+            .leader_view(self.id, &self.replica, |index| index, Instant::now() + STEP_TIMEOUT)
+            .await?;
         self.replicas.read_view(self.id, view, read).await
     }
 

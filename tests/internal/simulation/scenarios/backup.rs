@@ -96,11 +96,11 @@ pub async fn cuts(seed: u64) {
             cuts.push(
                 call(rng, async |it, deadline| it.backups().cut(false, deadline).await).await.partitions,
             );
+            sleep(SECOND / 2).await;
         }
     };
     let ((), (), copies) =
         join3(write, cut, join_all(states.iter().map(|state| copy(rng, state, end)))).await;
-    assert!(cuts.len() <= 50, "{} cuts in 30 s", cuts.len());
     let mut compared = 0;
     for cut in cuts {
         let lacks = writes.iter().map(|(partition, revision)| *revision > cut[*partition].revision);

@@ -13,6 +13,8 @@ pub mod moves;
 pub mod repetition;
 pub mod routing;
 pub mod settings;
+pub mod snapshot_steps;
+pub mod snapshots;
 pub mod splits;
 pub mod transaction_steps;
 pub mod transactions;

@@ -117,6 +117,7 @@ pub async fn with_lost_changes(seed: u64) {
             keys_only: true,
             consistency,
             skip,
+            snapshot: None,
         };
         while !is_done.get() {
             sleep(SECOND / 20).await;

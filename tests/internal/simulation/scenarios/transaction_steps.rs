@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join;
-use rushkv_protocol::{Condition, Op, PutOptions};
+use rushkv_protocol::{Condition, PutOptions};
 use tokio::time::{Instant, sleep};
 
 use super::transactions::{PAIR, leader_of, read_pair};
 use super::{healing, watch};
 use crate::error::Result;
 use crate::kv::txn::AttemptId;
-use crate::kv::txn::steps::{Answer, Fate, Finish, Prepare, Step, Validity};
+use crate::kv::txn::steps::{Answer, Fate, Finish, Prepare, Step};
 use crate::kv::{Txn, Write};
 use crate::request::{Consistency, ScanQuery};
 use crate::simulation::sim;
@@ -20,26 +20,26 @@ use crate::simulation::world::host::client_call;
 use crate::types::{NodeId, PartitionId};
 
 const SECOND: Duration = Duration::from_secs(1);
-const KEY: &str = PAIR[0];
-const PARTICIPANT: PartitionId = PartitionId(0);
+pub(super) const KEY: &str = PAIR[0];
+pub(super) const PARTICIPANT: PartitionId = PartitionId(0);
 const HOME: PartitionId = PartitionId(1);
 
-fn participant() -> NodeId {
+pub(super) fn participant() -> NodeId {
     leader_of(PARTICIPANT.0).unwrap()
 }
 
-async fn send_to(node: NodeId, step: Step) -> Result<Answer> {
+pub(super) async fn send_to(node: NodeId, step: Step) -> Result<Answer> {
     let sent = sim().run_on(node, async |it| {
         it.replicas.participant(PARTICIPANT, &client_call(Instant::now() + SECOND))?.step(step).await
     });
     sent.await.unwrap()
 }
 
-async fn send(step: Step) -> Answer {
+pub(super) async fn send(step: Step) -> Answer {
     send_to(participant(), step).await.unwrap()
 }
 
-async fn write(write: Write) {
+pub(super) async fn write(write: Write) {
     let written = sim().run_on(participant(), async |it| {
         it.router.write(write, None, &client_call(Instant::now() + SECOND)).await.result
     });
@@ -49,20 +49,34 @@ async fn write(write: Write) {
 /// Returns whether a scan finds the key.
 async fn scan() -> bool {
     let (consistency, skip) = (Consistency::Linearizable, Default::default());
-    let query =
-        ScanQuery { start: None, end: None, reverse: false, limit: 9, keys_only: true, consistency, skip };
+    let query = ScanQuery {
+        start: None,
+        end: None,
+        reverse: false,
+        limit: 9,
+        keys_only: true,
+        consistency,
+        skip,
+        snapshot: None,
+    };
     let page = sim().run_on(participant(), async |it| {
         it.router.scans.scan(query, &client_call(Instant::now() + SECOND)).await
     });
     !page.await.unwrap().unwrap().records.is_empty()
 }
 
-/// Locks the tags of a slice for an attempt that keeps running. Returns the step that commits it.
-async fn prepare(slice: Txn) -> Step {
-    let attempt = AttemptId { cluster: 0, number: sim().history_ns() };
+/// Returns the Prepare of an attempt that keeps running.
+pub(super) fn running_prepare(slice: Txn) -> Prepare {
     let home = sim().process(leader_of(HOME.0).unwrap()).unwrap().replicas.replica(HOME).unwrap();
+    let attempt = AttemptId { cluster: 0, number: home.pending.home.next_number().unwrap() };
     home.pending.home.begin(attempt, 0);
-    let prepare = Prepare { attempt, home: HOME, slice: Arc::new(slice), patience_ms: 1000, age_ms: 0 };
+    Prepare { patience_ms: 1000, ..Prepare::new(attempt, HOME, Arc::new(slice)) }
+}
+
+/// Locks the tags of a slice. Returns the step that commits it.
+pub(super) async fn prepare(slice: Txn) -> Step {
+    let prepare = running_prepare(slice);
+    let attempt = prepare.attempt;
     let Answer::Prepared(index, _) = send(Step::Prepare(prepare)).await else { panic!("not prepared") };
     Step::Finish(vec![Finish { attempt, index, fate: Fate::Commit { succeeded: true } }])
 }
@@ -81,7 +95,6 @@ pub async fn step_by_step() {
     each_step_has_a_stamp().await;
     reads_wait_for_the_commit().await;
     a_tested_key_does_not_expire().await;
-    a_read_is_valid_only_if_nothing_has_happened().await;
     only_a_leader_finishes().await;
     a_write_behind_a_prepare_is_not_lost().await;
 }
@@ -115,28 +128,6 @@ async fn a_tested_key_does_not_expire() {
     let started = Instant::now();
     let read = async { scan().await || started.elapsed() >= SECOND / 2 };
     assert!(across_the_commit(finish, read).await, "a key has expired while it was locked");
-}
-
-async fn a_read_is_valid_only_if_nothing_has_happened() {
-    // Let the removal of the expired key pass.
-    sleep(2 * SECOND).await;
-    let read = async || match send(Step::Read(Arc::new(Txn::default().then(Op::Get(KEY.into()))))).await {
-        Answer::Read(validity, _) => Step::Validate(validity),
-        other => panic!("{other:?}"),
-    };
-    let validate = read().await;
-    assert_eq!(send(validate.clone()).await, Answer::Valid);
-    let Step::Validate(validity) = validate.clone() else { unreachable!("`read` returns this step") };
-    let expired = Step::Validate(Validity { alive_until: 1, ..validity });
-    assert_eq!(send(expired).await, Answer::Conflict, "a record has expired, but has not been removed yet");
-    write(Write::put(KEY, "1")).await;
-    write(Write::delete(KEY)).await;
-    assert_eq!(send(validate).await, Answer::Conflict, "the key has existed in between");
-
-    let validate = read().await;
-    let finish = prepare(Txn::default().then(Write::put(KEY, "1"))).await;
-    assert_eq!(send(validate).await, Answer::Conflict, "the transaction may have committed");
-    send(finish).await;
 }
 
 /// The home would delete its decision, and the real leader would then be told to abort.

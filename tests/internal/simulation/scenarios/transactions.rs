@@ -1,4 +1,4 @@
-//! Transactions across partitions, mixed with gets, writes, scans, watches and cuts. The history of the whole store is checked.
+//! Transactions across partitions, mixed with gets, writes, scans, snapshots, watches and cuts. The history of the whole store is checked.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all, join3, join4, select};
-use rushkv_protocol::{Op, OpResult};
+use rushkv_protocol::{Op, OpResult, TxnOutcome};
 use tokio::time::{Instant, sleep};
 
 use super::watch::{self, Follower};
@@ -35,7 +35,7 @@ fn transfer(from: &'static str, to: &'static str) -> Txn {
 }
 
 /// Pays one or two others. Only with two can transactions lock partitions in different orders.
-fn random_transfer(rng: &Rng) -> Txn {
+pub(super) fn random_transfer(rng: &Rng) -> Txn {
     let mut accounts = Vec::from(ACCOUNTS);
     let mut draw = || accounts.swap_remove(rng.below(accounts.len() as u64) as usize);
     let (from, first, second) = (draw(), draw(), draw());
@@ -56,21 +56,24 @@ async fn bank(seed: u64, number: u32, pause_ms: u64, end: Instant) {
             client.request(Request::Txn(random_transfer(&rng))).await;
             continue;
         }
-        let audit = Txn { then: ACCOUNTS.map(|key| Op::Get(key.into())).into(), ..Txn::default() };
-        let Some(Reply::Txn(outcome)) = client.request(Request::Txn(audit)).await else { continue };
-        let balance = |result: &OpResult| match result {
-            OpResult::Get(Some(record)) => str::from_utf8(&record.value).unwrap().parse().unwrap(),
-            _ => 0,
-        };
-        assert_eq!(
-            outcome.results.unwrap().iter().map(balance).sum::<i64>(),
-            0,
-            "a read has torn a transfer"
-        );
+        let Some(Reply::Txn(outcome)) = client.request(Request::Txn(audit_txn())).await else { continue };
+        assert_eq!(sum_of_txn(outcome), 0, "a read has torn a transfer");
     }
 }
 
-/// Takes cuts as often as the cluster allows, and returns their number.
+pub(super) fn audit_txn() -> Txn {
+    Txn { then: ACCOUNTS.map(|key| Op::Get(key.into())).into(), ..Txn::default() }
+}
+
+pub(super) fn sum_of_txn(audit: TxnOutcome) -> i64 {
+    let balance = |result: &OpResult| match result {
+        OpResult::Get(Some(record)) => str::from_utf8(&record.value).unwrap().parse().unwrap(),
+        _ => 0,
+    };
+    audit.results.unwrap().iter().map(balance).sum()
+}
+
+/// Takes cuts again and again, and returns their number.
 async fn take_cuts(seed: u64, end: Instant) -> usize {
     let (rng, mut count) = (Rng::new(seed, "cuts"), 0);
     while Instant::now() < end {
@@ -168,7 +171,7 @@ pub async fn with_weak_leaders(seed: u64) {
     join(faults, run_clients(seed, 80, end, async || {})).await;
 }
 
-/// A cut has to wait for the decisions of all homes, which takes several commits. Backups must still get their points.
+/// A cut has to wait for the intents of committed transactions, which takes several commits. Backups must still get their points.
 pub async fn cut_on_slow_disks(seed: u64) {
     sim().partitions.set(4);
     healing::start_in_zones(&["", "", ""], REPLICAS, 4, Duration::ZERO).await;

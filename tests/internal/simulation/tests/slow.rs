@@ -7,7 +7,7 @@ use super::{HEALING, JOIN_AND_LEAVE, TRANSACTIONS, WATCH, message_of, run_seeds,
 use crate::runtime::InjectedBug;
 use crate::simulation::scenarios::{
     backup, drain, expiry, forgetting, healing, healing_limits, healing_rules, moves, repetition, routing,
-    settings, splits, transaction_steps, transactions, watch, zones,
+    settings, snapshot_steps, snapshots, splits, transaction_steps, transactions, watch, zones,
 };
 use crate::simulation::{run, simulate};
 
@@ -346,11 +346,6 @@ fn cuts_and_restores_are_exact_during_faults() {
 }
 
 #[test]
-fn detects_a_cut_without_a_second_round() {
-    assert_detected_in(backup::cuts, InjectedBug::CutNotCompared, &["not the one before it"]);
-}
-
-#[test]
 fn detects_wrong_restores() {
     assert_detected_in(backup::restore, InjectedBug::ImportOrderNotChecked, &["an old import"]);
     assert_detected_in(backup::restore, InjectedBug::ClockRunsWhileClosed, &["expired early"]);
@@ -470,8 +465,8 @@ fn transactions_leave_room_for_cuts_on_slow_disks() {
 
 #[test]
 fn detects_torn_transactions() {
-    use InjectedBug::{CutIgnoresDecisions, DecisionDeletedEarly, GetIgnoresLocks};
-    for bug in [GetIgnoresLocks, DecisionDeletedEarly, CutIgnoresDecisions] {
+    use InjectedBug::{DecisionDeletedEarly, GetIgnoresLocks};
+    for bug in [GetIgnoresLocks, DecisionDeletedEarly] {
         assert_detected_in(
             transactions::with_weak_leaders,
             bug,
@@ -500,4 +495,21 @@ fn transactions_do_not_outlive_their_term() {
     for seed in 1..=2 {
         simulate(seed, None, false, transactions::regain_leadership(seed));
     }
+}
+
+#[test]
+fn snapshots_and_shared_locks_survive_rare_orders_of_their_steps() {
+    simulate(1, None, false, snapshot_steps::step_by_step());
+}
+
+#[test]
+fn snapshots_are_exact_and_starve_nobody_under_constant_writes() {
+    for seed in 1..=super::number("RUSHKV_SIM_SEEDS").unwrap_or(1) {
+        simulate(seed, None, false, snapshots::under_constant_writes(seed));
+    }
+}
+
+#[test]
+fn snapshots_outlast_elections_but_not_restarts() {
+    simulate(1, None, false, snapshots::endings(1));
 }

@@ -147,6 +147,7 @@ impl Client {
                 keys_only: false,
                 consistency: Consistency::Linearizable,
                 skip: Default::default(),
+                snapshot: None,
             };
             let invoked_ns = sim().history_ns();
             let page = send_to(self.any_node(), async |router, deadline| {

@@ -18,10 +18,11 @@ use crate::budget::Call;
 use crate::budget::deadline::Deadlines;
 use crate::codec::decode;
 use crate::error::{Error, Reason, Result};
+use crate::kv::txn::steps::Step;
 use crate::peer::reply::{Response as _, to_reply};
 use crate::peer::{Header, Network, NodeRequest, PeerRequest, Properties};
 use crate::proto::v1;
-use crate::request::{CutRequest, CutRound, Deadline};
+use crate::request::Deadline;
 use crate::router::serve::NodeHandler;
 use crate::simulation::sim;
 use crate::transport::{Impairments, Kind, UsersRevision};
@@ -96,11 +97,11 @@ async fn travel(from: NodeId, to: NodeId) -> Option<()> {
 async fn serve(process: Process, request: Bytes, timeout: Duration) -> v1::PeerReply {
     let deadlines = Deadlines::new(Instant::now(), timeout);
     let (_, decoded): (Header, PeerRequest) = decode("request", &request).unwrap();
-    // The barriers of the other partitions end before this one starts.
-    if matches!(decoded, PeerRequest::Cut(CutRequest { round: CutRound::Barrier, .. }))
-        && sim().network.rng.chance(30)
+    // The other partitions change, or their holds end, before this one opens its view.
+    if let PeerRequest::Step { step: Step::Open(open), .. } = decoded
+        && sim().network.rng.chance(3)
     {
-        sleep(sim().network.rng.ms(500, 900)).await;
+        sleep(sim().network.rng.ms(1, open.hold.map_or(20, |hold| 20 + u64::from(hold.limit_ms)))).await;
     }
     let served =
         process.peer_service.serve(request, &process.share, deadlines, Default::default(), &process).await;

@@ -1,7 +1,8 @@
-//! A client that sends random transactions, gets, writes and scans for a few keys, and records them in the
+//! A client that sends random transactions, gets, writes, scans and snapshots for a few keys, and records them in the
 //! [history of the whole store](crate::simulation::store_history).
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use tokio::time::{Instant, sleep};
 
 use super::client::{Client, Reply, Request, send_to};
 use super::rng::Rng;
+use crate::kv::txn::snapshot::Scope;
 use crate::kv::{Keys, Outcome, Precondition, Txn, Write};
-use crate::request::{Consistency, ScanQuery};
+use crate::request::{Consistency, ScanQuery, SnapshotId};
 use crate::simulation::scenarios::watch::Follower;
 use crate::simulation::sim;
 use crate::simulation::store_history::{Answer, Call, Entry, KEYS, Step};
@@ -73,7 +75,12 @@ impl StoreClient {
                 33..37 => self.get_batch().await,
                 37..40 => self.watch().await,
                 40..46 => self.update_range().await,
-                46..62 => self.txn(Call { then: self.gets(), ..Call::default() }).await,
+                46..58 => {
+                    let tested = self.rng.chance(30).then(|| self.any_key());
+                    let conditions = Vec::from_iter(tested.map(|key| (key, self.seen[key])));
+                    self.txn(Call { conditions, then: self.gets(), ..Call::default() }).await;
+                }
+                58..68 => self.snapshot().await,
                 _ => {
                     let call = self.draw_txn();
                     self.txn(call).await;
@@ -138,6 +145,8 @@ impl StoreClient {
         }
         let mut otherwise: Vec<Step> = conditions.iter().map(|(key, _)| Step::Get(*key)).collect();
         if self.rng.chance(30) {
+            otherwise.clear();
+        } else if self.rng.chance(40) {
             let key = self.any_key();
             otherwise.push(self.draw_write(key));
         }
@@ -196,15 +205,7 @@ impl StoreClient {
     }
 
     async fn scan(&mut self) {
-        let query = ScanQuery {
-            start: None,
-            end: Some("~".into()),
-            reverse: false,
-            limit: 100,
-            keys_only: false,
-            consistency: Consistency::Linearizable,
-            skip: Default::default(),
-        };
+        let query = scan_query(None);
         let invoked_ns = sim().history_ns();
         let page = send_to(*self.rng.pick(&sim().members()), async |router, deadline| {
             router.scans.scan(query, &client_call(deadline)).await
@@ -214,6 +215,47 @@ impl StoreClient {
         let value =
             |name: &str| page.records.iter().find(|(key, _)| key == name).map(|(_, it)| number(&it.value));
         self.record_reads(&TAGS, value, invoked_ns);
+    }
+
+    /// Opens a snapshot, and reads it later, on another node. All its records must be from one instant during the opening.
+    async fn snapshot(&mut self) {
+        let is_scanned = self.rng.chance(50);
+        let keys = Vec::from_iter((0..KEYS).filter(|key| is_scanned || *key == 1 || self.rng.chance(50)));
+        let scope = match is_scanned {
+            true => Scope::new(vec![scan_query(None).keys()]),
+            false => Scope::new(keys.iter().map(|key| Keys::one(NAMES[*key])).collect()),
+        };
+        let any_node = || *self.rng.pick(&sim().members());
+        let invoked_ns = sim().history_ns();
+        let opened = send_to(any_node(), async |router, deadline| {
+            router.snapshots.open(scope, &client_call(deadline)).await
+        });
+        let Some(Ok(id)) = opened.await else { return };
+        let answered_ns = sim().history_ns();
+
+        sleep(self.rng.ms(1, 300)).await;
+        let names = Vec::from_iter(keys.iter().map(|key| Bytes::from(NAMES[*key])));
+        let read = send_to(any_node(), async move |router, deadline| {
+            let call = &client_call(deadline);
+            let found = match is_scanned {
+                true => router.scans.scan(scan_query(Some(id.clone())), call).await.map(|page| {
+                    let mut records = BTreeMap::from_iter(page.records);
+                    names.iter().map(|name| records.remove(name)).collect()
+                }),
+                false => router.snapshots.get(&id, &names, call).await,
+            };
+            router.snapshots.close(&id, call).await;
+            found
+        });
+        let Some(Ok(found)) = read.await else { return };
+        let values = found.iter().map(|record| record.as_ref().map(|record| number(&record.value))).collect();
+        let call = Call { then: keys.into_iter().map(Step::Get).collect(), ..Call::default() };
+        self.history.borrow_mut().push(Entry {
+            call,
+            answer: Answer::Ran(true, values),
+            invoked_ns,
+            answered_ns,
+        });
     }
 
     async fn get_batch(&mut self) {
@@ -334,6 +376,20 @@ impl StoreClient {
             Reply::Record(found) => Some(found.is_some_and(|record| number(&record.value) == marker.number)),
             _ => None,
         }
+    }
+}
+
+/// Returns a scan of all [`NAMES`].
+fn scan_query(snapshot: Option<SnapshotId>) -> ScanQuery {
+    ScanQuery {
+        start: None,
+        end: Some("~".into()),
+        reverse: false,
+        limit: 100,
+        keys_only: false,
+        consistency: Consistency::Linearizable,
+        skip: Default::default(),
+        snapshot,
     }
 }
 

@@ -290,5 +290,6 @@ fn all_keys(consistency: Consistency) -> Box<ScanQuery> {
         keys_only: false,
         consistency,
         skip: [].into(),
+        snapshot: None,
     })
 }

@@ -1,14 +1,15 @@
 //! Transfers between accounts without a common tag, under a continuous backup, while nodes fail, partitions split and replicas
-//! move. Each transaction that reads all accounts, and each restored point, must have the exact total.
+//! move. Each transaction that reads all accounts, each snapshot and each restored point, must have the exact total.
 //!
 //! `RUSHKV_TORTURE_MINUTES` (2) sets the duration for each engine, and `RUSHKV_TORTURE_POINTS` (3) the number of restores.
 
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
 use rushkv_client::error::Happened;
-use rushkv_client::{Client, Op, OpResult, Txn, Write};
+use rushkv_client::{Client, Keys, Op, OpResult, ScanOptions, Txn, Write};
 use rushkv_protocol::random::Random;
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX};
 use rushkv_testkit::network::{Cut, Network};
@@ -75,14 +76,26 @@ async fn audit(client: &Client) -> bool {
     true
 }
 
-/// Returns the number of audits that have succeeded.
-async fn keep_auditing(client: Client, stopping: watch::Receiver<bool>) -> u64 {
-    let mut count = 0;
+/// Opens a snapshot, and checks its total after a pause, in which a fault may occur. Returns false if a call has failed.
+async fn audit_snapshot(client: &Client) -> bool {
+    let Ok(snapshot) = client.snapshot([Keys::prefix("account/")]).await else { return false };
+    sleep(SECOND / 2).await;
+    let balances = snapshot.scan(ScanOptions::prefix("account/")).map_ok(|record| number_in(&record.value));
+    let Ok(balances) = balances.try_collect::<Vec<i64>>().await else { return false };
+    let expected = (ACCOUNTS as usize, ACCOUNTS.cast_signed() * OPENING_BALANCE);
+    assert_eq!((balances.len(), balances.iter().sum()), expected, "a snapshot has torn a transfer");
+    true
+}
+
+/// Returns the number of audits that have succeeded: by a transaction, and by a snapshot.
+async fn keep_auditing(client: Client, stopping: watch::Receiver<bool>) -> [u64; 2] {
+    let mut counts = [0; 2];
     while !*stopping.borrow() {
-        count += u64::from(audit(&client).await);
-        sleep(SECOND / 2).await;
+        counts[0] += u64::from(audit(&client).await);
+        counts[1] += u64::from(audit_snapshot(&client).await);
+        sleep(SECOND / 10).await;
     }
-    count
+    counts
 }
 
 fn draw_fault(rng: &mut Rng) -> Fault {
@@ -176,8 +189,11 @@ async fn torture(network: &Network, engine: &'static str, url: &str) -> Vec<Stri
         total.done += transfers.done;
         total.unknown += transfers.unknown;
     }
-    println!("{engine}, seed {seed}: {faults} faults, {total:?}, {audits} audits, {} points", times.len());
-    assert!(audits > faults && times.len() >= points as usize, "too few audits or points");
+    println!("{engine}, seed {seed}: {faults} faults, {total:?}, {audits:?} audits, {} points", times.len());
+    assert!(
+        audits.iter().all(|count| *count > faults) && times.len() >= points as usize,
+        "too few audits or points"
+    );
     assert!(audit(&admin).await);
     wait_until_at_rest(&testbed.cluster).await;
     assert!(admin.partitions().await.unwrap().len() >= 16, "the partitions have not split");

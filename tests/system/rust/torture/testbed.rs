@@ -140,7 +140,7 @@ async fn put_and_get(channel: &Channel, key: &str) -> Result<(), tonic::Status> 
     let mut put = Request::new(PutRequest { key: key.clone(), value: "x".into(), ..Default::default() });
     put.set_timeout(CALL_TIMEOUT);
     client.put(put).await?;
-    let mut get = Request::new(GetRequest { key, consistency: 0 });
+    let mut get = Request::new(GetRequest { key, ..Default::default() });
     get.set_timeout(CALL_TIMEOUT);
     client.get(get).await.map(drop)
 }

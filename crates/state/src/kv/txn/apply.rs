@@ -87,7 +87,7 @@ impl Keeper {
         if self.unpublished.is_empty() {
             return;
         }
-        let Pending { locks, home } = &*self.pending;
+        let Pending { locks, home, .. } = &*self.pending;
         for update in self.unpublished.drain(..) {
             match update {
                 Update::Unlock(index) => locks.remove(index),

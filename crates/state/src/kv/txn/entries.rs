@@ -45,8 +45,15 @@ pub struct Lock {
     /// The revision and the partition time at which the slice was evaluated.
     pub revision: u64,
     pub stamp: u64,
-    /// The hash of each locked tag, with a range around the keys that the slice reads or writes in it.
-    pub tags: BTreeMap<u64, Keys>,
+    /// The hash of each locked tag, with a range around the keys that the slice writes in it. Without any, the tag is shared.
+    pub tags: BTreeMap<u64, Option<Keys>>,
+}
+
+impl Lock {
+    /// Returns ranges that contain all keys that the intent may change.
+    pub(super) fn spans(&self) -> impl Iterator<Item = &Keys> {
+        self.tags.values().flatten()
+    }
 }
 
 /// A slice that is prepared: it can take effect with either branch, or not at all.

@@ -57,6 +57,27 @@ pub fn exceeds_read_limit(error: &Error) -> bool {
     error.refusal == Some(Refusal::ReadLimit)
 }
 
+/// Returns whether a transaction has failed only because a shared lock keeps an expired record alive. It has then had no effect,
+/// and has to wait for that lock. With the time of the lock, a series of transactions could keep a lease alive forever.
+pub fn is_kept_alive(error: &Error) -> bool {
+    error.refusal == Some(Refusal::KeptAlive)
+}
+
+/// Returns whether an error is not the result of a transaction, but a reason to run it again.
+pub(super) fn is_provisional(error: &Error) -> bool {
+    exceeds_read_limit(error) || is_kept_alive(error)
+}
+
+/// The terms on which a transaction is evaluated.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Terms<'a> {
+    pub assignment: Option<Assignment>,
+    pub read_limit: ReadLimit,
+    /// The locks on its tags. A reader sees each tag at its own time. Any other evaluation takes place at the present time, and
+    /// fails if that [makes a difference](is_kept_alive).
+    pub frozen: &'a Frozen,
+}
+
 pub type Evaluated<T> = Result<T, Failure>;
 
 /// Why an evaluation has no result.
@@ -118,15 +139,13 @@ pub fn read(
     reserve: impl Fn(usize) -> Result<()>,
 ) -> Evaluated<TxnResponse> {
     let lock = txn.accesses().next().and_then(|access| frozen.get(placement::hash(access.key())));
-    overlay.time = match lock {
-        Some(lock) => lock.stamp,
-        None => decode_now(overlay.get(TIME)?)?,
-    };
-    let (response, _) =
-        evaluate(txn, overlay, assignment, ReadLimit::Reader, &FullQuotas::default(), reserve)?;
+    overlay.time = decode_now(overlay.get(TIME)?)?;
+    let terms = Terms { assignment, read_limit: ReadLimit::Reader, frozen };
+    let (response, _) = evaluate(txn, overlay, terms, &FullQuotas::default(), reserve)?;
 
     // The records of the intent will have its revision, and must count as newer than this read.
-    let revision = lock.map_or(response.revision, |lock| lock.revision.saturating_sub(1));
+    let taken = lock.and_then(|lock| lock.revision);
+    let revision = taken.map_or(response.revision, |revision| revision.saturating_sub(1));
     Ok(TxnResponse { revision, ..response })
 }
 
@@ -161,13 +180,12 @@ fn malformed_reply() -> Error {
 pub(super) fn evaluate(
     txn: &Txn,
     overlay: &mut Overlay,
-    assignment: Option<Assignment>,
-    read_limit: ReadLimit,
+    terms: Terms<'_>,
     quotas: &FullQuotas,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> Evaluated<(TxnResponse, Changed)> {
-    let at = moment(assignment.as_ref(), overlay.index, overlay.time);
-    let mut records = OverlayRecords::new(overlay, read_limit);
+    let at = moment(terms.assignment.as_ref(), overlay.index, overlay.time);
+    let mut records = OverlayRecords::new(overlay, terms);
     let result = txn.evaluate(&mut records, at, |response, growth| {
         quotas.check(growth)?;
         reserve(response_bytes(response))
@@ -181,25 +199,18 @@ pub(super) fn evaluate(
     }
 }
 
-/// Runs both branches of a slice, and leaves neither in the overlay. Also returns the last partition time at which all records
-/// that it has seen are alive.
-pub(super) fn evaluate_both(
-    slice: &Txn,
-    overlay: &mut Overlay,
-    assignment: Option<Assignment>,
-    read_limit: ReadLimit,
-) -> Evaluated<(Branches, u64)> {
-    let at = moment(assignment.as_ref(), overlay.index, overlay.time);
-    let mut records = OverlayRecords::new(overlay, read_limit);
+/// Runs both branches of a slice, and leaves neither in the overlay.
+pub(super) fn evaluate_both(slice: &Txn, overlay: &mut Overlay, terms: Terms<'_>) -> Evaluated<Branches> {
+    let at = moment(terms.assignment.as_ref(), overlay.index, overlay.time);
+    let mut records = OverlayRecords::new(overlay, terms);
     let branches = slice.evaluate_both(&mut records, at);
     if let Some(failure) = records.failure {
         return Err(failure.into());
     }
-    // Unlike other errors, this one is not the result of the branch, but a reason to run it again.
-    let exceeded = [&branches.then, &branches.otherwise]
+    let provisional = [&branches.then, &branches.otherwise]
         .into_iter()
-        .find_map(|branch| branch.as_ref().err().filter(|error| exceeds_read_limit(error)).cloned());
-    exceeded.map_or(Ok((branches, records.alive_until)), |error| Err(error.into()))
+        .find_map(|branch| branch.as_ref().err().filter(|error| is_provisional(error)).cloned());
+    provisional.map_or(Ok(branches), |error| Err(error.into()))
 }
 
 /// Writes records to the overlay.
@@ -217,20 +228,31 @@ struct OverlayRecords<'a> {
     overlay: &'a mut Overlay,
     meter: Meter,
     failure: Option<StateError>,
-    alive_until: u64,
+    terms: Terms<'a>,
 }
 
 impl<'a> OverlayRecords<'a> {
-    fn new(overlay: &'a mut Overlay, read_limit: ReadLimit) -> OverlayRecords<'a> {
-        OverlayRecords { overlay, meter: Meter::new(read_limit), failure: None, alive_until: u64::MAX }
+    fn new(overlay: &'a mut Overlay, terms: Terms<'a>) -> OverlayRecords<'a> {
+        OverlayRecords { overlay, meter: Meter::new(terms.read_limit), failure: None, terms }
     }
 }
 
-/// Returns the last partition time at which a record looks as it does at `now`.
-fn same_until(record: Option<&Record>, now: u64) -> u64 {
-    record
-        .filter(|record| record.expiry != 0 && !record.has_expired(now))
-        .map_or(u64::MAX, |record| record.expiry)
+impl Terms<'_> {
+    /// Returns a stored record as an evaluation at the time `now` has to see it.
+    fn adjust(&self, key: &[u8], record: Record, now: u64) -> Result<Record> {
+        if record.expiry == 0 {
+            return Ok(record);
+        }
+        let time = self.frozen.time_of(key, now);
+        if self.read_limit == ReadLimit::Reader {
+            return Ok(Record { expiry: record.expiry.saturating_add(now - time), ..record });
+        }
+        if record.has_expired(now) && !record.has_expired(time) {
+            let message = "a key is about to expire, and in use by another transaction; nothing was changed";
+            return Err(Error::new(Reason::Unavailable, message).because(Refusal::KeptAlive));
+        }
+        Ok(record)
+    }
 }
 
 /// Counts what an evaluation has read.
@@ -275,8 +297,7 @@ impl Records for OverlayRecords<'_> {
         let stored = self.overlay.get(&record_key(key)).map_err(|error| abort(&mut self.failure, error))?;
         self.meter.count(key, stored.as_ref())?;
         let record = live(key, stored).map_err(|error| abort(&mut self.failure, error))?;
-        self.alive_until = self.alive_until.min(same_until(record.as_ref(), self.overlay.time));
-        Ok(record)
+        record.map(|record| self.terms.adjust(key, record, self.overlay.time)).transpose()
     }
 
     fn set(&mut self, key: &Bytes, record: Option<Record>) {
@@ -290,10 +311,8 @@ impl Records for OverlayRecords<'_> {
         let scanned = self.overlay.scan(record_range(keys), order, |(key, stored)| {
             continues = self.meter.count_scanned(&key, stored.as_ref()).and_then(|()| {
                 match live(&key[1..], stored) {
-                    Ok(record) => {
-                        self.alive_until = self.alive_until.min(same_until(record.as_ref(), now));
-                        record.map_or(Ok(true), |record| visit(key.slice(1..), record))
-                    }
+                    Ok(None) => Ok(true),
+                    Ok(Some(record)) => visit(key.slice(1..), self.terms.adjust(&key[1..], record, now)?),
                     Err(error) => Err(abort(&mut self.failure, error)),
                 }
             });

@@ -1,13 +1,11 @@
 //! What a replica knows as the home of transactions: the running attempts, and the decisions that it still has to deliver.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 
 use parking_lot::Mutex;
 use rushkv_base::runtime::{injected, random_id};
 use rushkv_base::types::PartitionId;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
 use super::steps::{Fate, Finish};
 use super::{AttemptId, Decision, IntentId};
@@ -20,7 +18,6 @@ pub struct Home {
     state: Mutex<State>,
     /// Wakes the task that sends Finish and Forget.
     has_work: Notify,
-    emptied: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -33,7 +30,6 @@ struct State {
     decisions: BTreeMap<AttemptId, Decision>,
     /// Sending these only saves time, because an intent without a decision is aborted when its partition asks.
     aborts: Vec<(AttemptId, IntentId)>,
-    paused_until: Option<Instant>,
 }
 
 /// What the leader of a home has to do next.
@@ -86,11 +82,7 @@ impl Home {
     }
 
     pub(super) fn remove(&self, attempt: AttemptId) {
-        let mut state = self.state.lock();
-        state.decisions.remove(&attempt);
-        if state.decisions.is_empty() {
-            self.emptied.notify_waiters();
-        }
+        self.state.lock().decisions.remove(&attempt);
     }
 
     pub(super) fn replace(&self, decisions: Vec<Decision>) {
@@ -105,27 +97,6 @@ impl Home {
 
     pub(super) fn has_room(&self) -> bool {
         self.decision_count() < PENDING_MAX
-    }
-
-    /// Waits until no decision is stored.
-    pub async fn wait_until_empty(&self) {
-        loop {
-            let emptied = pin!(self.emptied.notified());
-            if self.decision_count() == 0 {
-                return;
-            }
-            emptied.await;
-        }
-    }
-
-    pub(super) fn pause(&self, until: Option<Instant>) {
-        self.state.lock().paused_until = until;
-        self.has_work.notify_one();
-    }
-
-    /// Returns whether a cut is waiting for the last decision to be deleted.
-    pub fn is_paused(&self) -> bool {
-        self.state.lock().paused_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Resolves when there may be something new to send. Only one task may call this.

@@ -1,4 +1,5 @@
-//! The tags that the intents of a replica have locked, and how reads wait for them.
+//! The tags that the intents of a replica have locked, and how reads wait for them. A tag has either one exclusive lock, or any
+//! number of shared ones. Reads wait only for the former, but both stop the time of the tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -14,7 +15,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::entries::locks_after;
 use super::scheduler::{Shares, give_up_at};
+use super::snapshot::{Scope, Writer};
 use super::{AttemptId, Lock};
+use crate::kv::read::has_expiring_records;
 use crate::kv::{Keys, StateError};
 use crate::placement;
 
@@ -56,6 +59,9 @@ pub enum Wanted<'a> {
     /// Keys whose tags have these hashes.
     Tags(&'a [u64]),
     Ranges(&'a [Keys]),
+    Scope(&'a Scope),
+    /// What the intents with these log indexes write.
+    Intents(&'a [u64]),
 }
 
 /// The locks of one replica.
@@ -98,7 +104,7 @@ impl Drop for WaitingReader<'_> {
 #[derive(Debug, Default)]
 struct Table {
     by_index: BTreeMap<u64, Held>,
-    /// Pairs of a tag and a log index. A tag has several only during a replay.
+    /// Pairs of a tag and a log index.
     by_tag: BTreeSet<(u64, u64)>,
     shares: Shares,
 }
@@ -113,6 +119,10 @@ struct Held {
 impl Held {
     fn blocker(&self) -> Blocker {
         Blocker { since: self.since, home: self.lock.home }
+    }
+
+    fn writes(&self, tag: u64) -> bool {
+        self.lock.tags.get(&tag).is_some_and(Option::is_some)
     }
 }
 
@@ -133,19 +143,26 @@ impl Table {
         }
     }
 
-    /// Returns the log index of the intent that locks a tag.
+    /// Returns the log index of the oldest intent that locks a tag.
     fn holder(&self, tag: u64) -> Option<u64> {
         self.by_tag.range((tag, 0)..=(tag, u64::MAX)).next().map(|(_, index)| *index)
     }
 
-    fn holders(&self, wanted: Wanted<'_>) -> Vec<u64> {
+    fn exclusive_holder(&self, tag: u64) -> Option<u64> {
+        self.holder(tag).filter(|index| self.by_index[index].writes(tag))
+    }
+
+    /// Returns the log indexes of the intents that may change something wanted.
+    fn writers(&self, wanted: Wanted<'_>) -> Vec<u64> {
+        let within = |is_wanted: &dyn Fn(&Keys) -> bool| {
+            let writers = self.by_index.iter().filter(|(_, held)| held.lock.spans().any(is_wanted));
+            writers.map(|(index, _)| *index).collect()
+        };
         match wanted {
-            Wanted::Tags(tags) => tags.iter().filter_map(|tag| self.holder(*tag)).collect(),
-            Wanted::Ranges(ranges) => {
-                let overlaps = |span: &Keys| ranges.iter().any(|keys| keys.overlaps(span));
-                let held = self.by_index.iter().filter(|(_, held)| held.lock.tags.values().any(overlaps));
-                held.map(|(index, _)| *index).collect()
-            }
+            Wanted::Tags(tags) => tags.iter().filter_map(|tag| self.exclusive_holder(*tag)).collect(),
+            Wanted::Ranges(ranges) => within(&|span| ranges.iter().any(|keys| keys.overlaps(span))),
+            Wanted::Scope(scope) => within(&|span| scope.overlaps(span)),
+            Wanted::Intents(indexes) => indexes.to_vec(),
         }
     }
 
@@ -203,16 +220,28 @@ impl Locks {
         self.keyspace.load(Ordering::SeqCst) == keyspace.id().0
     }
 
-    /// Returns the oldest lock among the needed tags.
+    /// Returns the oldest lock that is in the way.
     pub fn blocker(&self, needs: &Needs) -> Option<Blocker> {
         let table = self.table.lock();
         match needs {
             Needs::Nothing | Needs::Release => None,
-            Needs::Write(tags) | Needs::Decide(tags) | Needs::Lock(tags) => {
-                table.oldest(tags.iter().filter_map(|tag| table.holder(*tag)))
+            Needs::Write(footprint) | Needs::Decide(footprint) | Needs::Lock(footprint) => {
+                let of_shared = footprint.shared.iter().filter_map(|tag| table.exclusive_holder(*tag));
+                let of_exclusive = footprint.exclusive.iter().filter_map(|tag| table.holder(*tag));
+                table.oldest(of_shared.chain(of_exclusive))
             }
             Needs::Everything | Needs::Unknown => table.oldest(table.by_index.keys().copied()),
         }
+    }
+
+    /// Returns the intents that may change keys of a scope.
+    pub(super) fn writers_in(&self, scope: &Scope) -> Vec<Writer> {
+        let table = self.table.lock();
+        let describe = |index| {
+            let Lock { attempt, home, .. } = table.by_index[&index].lock;
+            Writer { index, attempt, home }
+        };
+        table.writers(Wanted::Scope(scope)).into_iter().map(describe).collect()
     }
 
     pub(super) fn has_readers(&self) -> bool {
@@ -235,15 +264,14 @@ impl Locks {
         by_home
     }
 
-    /// Returns the keys that have been locked for at least this long, each with the home that they wait for.
+    /// Returns the keys that intents of at least this age may change, each with the home that they wait for.
     pub fn blocked_keys(&self, age: Duration) -> Vec<(Keys, PartitionId)> {
         if self.is_empty() {
             return Vec::new();
         }
         let table = self.table.lock();
         let old = table.by_index.values().take_while(|held| held.since.elapsed() >= age);
-        let mut spans =
-            old.flat_map(|held| held.lock.tags.values().map(|keys| (keys.clone(), held.lock.home)));
+        let mut spans = old.flat_map(|held| held.lock.spans().map(|keys| (keys.clone(), held.lock.home)));
         let mut blocked = Vec::from_iter(spans.by_ref().take(BLOCKED_SPANS_MAX));
         blocked.extend(spans.next().map(|(_, home)| (Keys::default(), home)));
         blocked
@@ -270,57 +298,83 @@ impl Locks {
         Frozen::of(self.table.lock().by_index.values().map(|held| &held.lock))
     }
 
-    /// Waits for the intents that lock something wanted now. Later ones have not committed before the read began, so it can
+    /// Like [`Locks::frozen`], for only some tags.
+    pub fn frozen_among(&self, tags: &[u64]) -> Frozen {
+        if self.is_empty() {
+            return Frozen::default();
+        }
+        let table = self.table.lock();
+        let of_tag =
+            |tag: &u64| Some((*tag, Standstill::of(&table.by_index[&table.holder(*tag)?].lock, *tag)));
+        Frozen(tags.iter().filter_map(of_tag).collect())
+    }
+
+    /// Waits for the intents that may change something wanted now. Later ones have not committed before the read began, so it can
     /// ignore their records, and never starves. Call this after the leadership was confirmed.
     ///
     /// # Errors
     /// Returns a [`locked_error`] if a lock is old, or if the deadline is near.
     pub async fn wait(&self, wanted: Wanted<'_>, deadline: Instant) -> Result<Waited> {
-        let waited = Waited(self.newest.load(Ordering::SeqCst));
+        let newest = self.newest.load(Ordering::SeqCst);
         if self.is_empty() {
-            return Ok(waited);
+            return Ok(Waited(newest));
         }
-        let holders = self.table.lock().holders(wanted);
-        let _reader = (!holders.is_empty()).then(|| WaitingReader::new(self));
+        let writers = self.table.lock().writers(wanted);
+        let _reader = (!writers.is_empty()).then(|| WaitingReader::new(self));
         loop {
             let released = pin!(self.released.notified());
-            let Some(blocker) = self.table.lock().oldest(holders.iter().copied()) else { return Ok(waited) };
+            let Some(blocker) = self.table.lock().oldest(writers.iter().copied()) else { break };
             if timeout_at(give_up_at(Some(blocker), deadline), released).await.is_err() {
                 return Err(locked_error(blocker.describe()));
             }
         }
+        // The other intents don't change the wanted records, but can keep them alive.
+        let oldest_left = self.table.lock().by_index.keys().next().copied();
+        Ok(Waited(oldest_left.map_or(newest, |oldest| newest.min(oldest.saturating_sub(1)))))
     }
 
-    /// Returns the tags that are locked in `view`, which was opened after a wait.
+    /// Returns the times of the tags that are locked in `view`, which was opened after a wait.
     pub fn frozen_in(&self, view: &KeyspaceView, Waited(index): Waited) -> Result<Frozen, StateError> {
         // The table may already lack some intents of the view.
-        match self.newest.load(Ordering::SeqCst) == index {
+        match self.newest.load(Ordering::SeqCst) == index || !has_expiring_records(view)? {
             true => Ok(Frozen::default()),
             false => Ok(Frozen::of(locks_after(view, index)?.iter())),
         }
     }
 }
 
-/// Proves that a read has waited for the intents up to a log index.
+/// Proves that a read has waited for locks. All intents up to this log index were gone afterwards.
 #[derive(Debug, Clone, Copy)]
 pub struct Waited(u64);
 
-/// Locked tags. Their time stands still, and their next revision is already taken.
+/// Locked tags. Their time stands still at the stamp of their oldest lock.
 #[derive(Debug, Clone, Default)]
 pub struct Frozen(BTreeMap<u64, Standstill>);
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Standstill {
-    pub revision: u64,
+    /// The revision that the next records of the tag will have, unless the lock is shared.
+    pub revision: Option<u64>,
     pub stamp: u64,
 }
 
+impl Standstill {
+    fn of(lock: &Lock, tag: u64) -> Standstill {
+        let span = lock.tags.get(&tag).and_then(Option::as_ref);
+        Standstill { revision: span.map(|_| lock.revision), stamp: lock.stamp }
+    }
+}
+
 impl Frozen {
+    /// `locks` must be in the order of the log.
     fn of<'a>(locks: impl Iterator<Item = &'a Lock>) -> Frozen {
-        let tags = locks.flat_map(|lock| {
-            lock.tags.keys().map(|tag| (*tag, Standstill { revision: lock.revision, stamp: lock.stamp }))
-        });
-        Frozen(tags.collect())
+        let mut tags = BTreeMap::new();
+        for lock in locks {
+            for &tag in lock.tags.keys() {
+                tags.entry(tag).or_insert_with(|| Standstill::of(lock, tag));
+            }
+        }
+        Frozen(tags)
     }
 
     pub(super) fn get(&self, tag: u64) -> Option<Standstill> {

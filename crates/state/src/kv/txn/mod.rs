@@ -8,7 +8,7 @@
 //! *slice* alone. The *home* is the partition of the key with the highest hash, and its leader coordinates an *attempt*:
 //!
 //! ```text
-//!  home                                      each other partition, by rising hash
+//!  home                                      each other partition
 //!  notes the attempt as running
 //!  ── Prepare ─────────────────────────────▶ evaluates both branches, logs them as an intent, and so locks its tags
 //!  Decide: logs its own writes, the reply
@@ -20,17 +20,19 @@
 //!
 //! Four rules make this strictly serializable. None of them uses a clock: timeouts only decide when to give up.
 //!
-//! 1. **Nothing uses a locked tag.** The leader keeps writes out of its log, and reads wait. Applying an entry never checks a
-//!    lock, so a replay needs none. All tags are locked at the commit, so the transaction takes effect at that instant.
+//! 1. **Nothing changes a locked tag.** The leader keeps writes out of its log. Reads wait, too, unless the lock is *shared*: its
+//!    transaction does not write the tag. Applying an entry never checks a lock, so a replay needs none. All tags are locked at the
+//!    commit, so the transaction takes effect at that instant.
 //! 2. **No decision means abort, unless the attempt is running.** An attempt runs only in the term in which it began, and
 //!    Decide ends it. Ask is a procedure in the same log, so either it sees the decision, or there will never be one. An abort
 //!    is never stored, and a home that loses its leader loses nothing else.
 //! 3. **A decision stays until each of its intents is finished.** Finish and Ask always log an entry, because a deposed
 //!    leader might not have the intent or the decision.
 //! 4. **The time of a locked tag stands still.** A key that Prepare has seen alive neither expires for readers, nor is removed.
+//!    Once it should have expired, no further transaction shares its lock.
 //!
-//! Attempts lock partitions in the same order, and all tags of a partition together, so they can't deadlock. A transaction
-//! that only reads first tries without locks: it reads each slice, and then checks that none has changed.
+//! The first attempt sends all Prepares together, and hardly waits for locks. Later ones lock partitions by rising hash, and all
+//! tags of a partition together, so they can't deadlock. A transaction that only reads takes no locks, but a [`snapshot`].
 //!
 //! | file | contents |
 //! |---|---|
@@ -40,9 +42,10 @@
 //! | [`evaluation`] | runs a transaction or a slice on the leader's records |
 //! | [`scheduler`] | which waiting proposal goes next |
 //! | [`locks`], [`home`] | what a replica keeps in memory as a participant, and as a home |
+//! | [`snapshot`] | reads several partitions at one instant |
 //! | [`apply`] | the part of the state machine that stores intents and decisions |
 //!
-//! `docs/decisions/0056-transactions-across-partitions.md` has the alternatives, and how splits, cuts and recoveries fit in.
+//! `docs/decisions/0056-transactions-across-partitions.md` has the alternatives, and how splits and recoveries fit in.
 
 pub(super) mod apply;
 pub(super) mod entries;
@@ -51,6 +54,7 @@ mod home;
 mod locks;
 mod scheduler;
 mod slices;
+pub mod snapshot;
 pub mod steps;
 #[cfg(test)]
 mod tests;
@@ -61,39 +65,44 @@ use tokio::time::Instant;
 
 pub use entries::{AttemptId, Decision, Finished, Intent, IntentId, Lock, Prepared, Released};
 pub use evaluation::{
-    Evaluated, Failure, ReadLimit, decode_reply, encode_request, exceeds_read_limit, read, response_bytes,
-    shortened,
+    Evaluated, Failure, ReadLimit, decode_reply, encode_request, exceeds_read_limit, is_kept_alive, read,
+    response_bytes, shortened,
 };
 pub use home::{Due, Home};
 pub use locks::{Blocker, Frozen, Locks, Waited, Wanted, is_locked_error, locked_error};
-pub use slices::{Merger, Positions, Report, Slice, divide};
+pub use slices::{Merger, Positions, Report, Slice, divide, footprint};
+use snapshot::{Holds, Pins};
 
-/// The transactions across partitions that are in progress in a replica.
+/// The transactions across partitions and the snapshots that are in progress in a replica.
 #[derive(Debug, Default)]
 pub struct Pending {
     pub locks: Locks,
     pub home: Home,
+    pub holds: Holds,
+    pub pins: Pins,
 }
 
 impl Pending {
-    /// Keeps new decisions out of the log until `until`, or lets them in again.
-    pub fn pause_decisions(&self, until: Option<Instant>) {
-        self.home.pause(until);
+    /// Ends a hold before its time.
+    pub fn release_hold(&self, number: u64) {
+        self.holds.remove(number);
         self.locks.gate_changed.notify_one();
     }
 }
 
 impl Gate for Pending {
     fn is_open(&self) -> bool {
-        self.locks.is_empty()
+        self.locks.is_empty() && self.holds.is_empty()
     }
 
     fn admit(&self, queue: &mut [Queued<'_>]) -> Vec<Admission> {
-        let (is_paused, now) = (self.home.is_paused(), Instant::now());
-        if !is_paused && !self.locks.has_readers() && scheduler::may_linger(queue, now) {
+        let now = Instant::now();
+        if !self.locks.has_readers() && scheduler::may_linger(queue, now) {
             return vec![Admission::Wait; queue.len()];
         }
-        scheduler::decide(queue, |needs| self.locks.blocker(needs), is_paused, now)
+        let holds = self.holds.current(now);
+        let is_held = |needs: &_, since| holds.iter().any(|hold| hold.delays(needs, since));
+        scheduler::decide(queue, |needs| self.locks.blocker(needs), is_held, now)
     }
 
     fn changed(&self) -> &Notify {

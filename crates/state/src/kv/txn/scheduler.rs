@@ -1,21 +1,24 @@
 //! Decides which proposals enter the log while tags are locked. [`decide`] has no side effects beyond its arguments.
 //!
-//! A proposal needs all its tags at once, and no later one locks any of them while it waits. So everybody gets a turn. Once
-//! their tags are free, these go before older proposals, which delays nobody for long, because they lock nothing:
+//! A proposal needs all its tags at once, and no later one takes a lock that is in its way. So everybody gets a turn, and shared
+//! locks don't starve a write. Once their tags are free, these go before older proposals, which delays nobody for long, because they lock nothing:
 //!
 //! - A write to a single tag. However many transactions queue for a tag, the renewal of a key in it waits for only one.
 //! - A Decide, because its attempt holds locks in other partitions.
 //! - An `Assign`, because the keys that it gives up are unavailable until then.
+//!
+//! Users take turns: when one takes a lock, the first waiting proposal of each other user moves to the front.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rushkv_raft::{Admission, Demand, Needs, ProposeError, Queued};
+use rushkv_base::fair_limit::Holder;
+use rushkv_raft::{Admission, Demand, Footprint, Needs, ProposeError, Queued};
 use tokio::time::Instant;
 
 use super::Blocker;
+use super::slices::footprint_of_writes;
 use crate::kv::{Command, decode_command};
-use crate::placement;
 
 /// Nobody waits for a lock that is older than this. Its home is probably down, and waiting calls would use up the memory
 /// and the connections that calls for other keys need.
@@ -45,11 +48,12 @@ pub(super) fn give_up_at(blocker: Option<Blocker>, deadline: Instant) -> Instant
     blocker.map_or(latest, |blocker| latest.min(blocker.since + LOCK_AGE_MAX))
 }
 
-/// Returns an admission for each proposal in `queue`, which is in the order of arrival. `blocker` returns the oldest lock in the way.
+/// Returns an admission for each proposal in `queue`, which is in the order of arrival. `blocker` returns the oldest lock in the way,
+/// and `is_held` whether a hold that was placed by a given time delays a proposal.
 pub(super) fn decide(
     queue: &mut [Queued<'_>],
     blocker: impl Fn(&Needs) -> Option<Blocker>,
-    are_decisions_paused: bool,
+    is_held: impl Fn(&Needs, Instant) -> bool,
     now: Instant,
 ) -> Vec<Admission> {
     for Queued { command, demand, .. } in queue.iter_mut() {
@@ -58,44 +62,87 @@ pub(super) fn decide(
         }
     }
     let mut order: Vec<usize> = (0..queue.len()).collect();
-    order.sort_by_key(|at| (!goes_first(queue[*at].demand), queue[*at].demand.since.unwrap_or(now)));
+    order.sort_by_key(|at| rank(queue[*at].demand, now));
     let mut admissions = vec![Admission::Go; queue.len()];
-    // The tags that earlier proposals are about to lock, and those that they wait for.
-    let (mut locking, mut wanted) = (Tags::default(), Tags::default());
-    // The tags of earlier writes that go. A lock on them could enter the log before these writes.
-    let mut written = Tags::default();
-    let mut waiting = Shares::default();
+    let mut round = Round::default();
     for at in order {
-        let Queued { command, demand, deadline } = &mut queue[at];
-        let needs = &demand.needs;
-        let blocker = blocker(needs);
-        let is_held_back = match needs {
-            Needs::Lock(_) => wanted.overlaps(needs) || written.overlaps(needs),
-            Needs::Decide(_) => are_decisions_paused,
-            // Waiting keeps only locks away from a proposal, so writes need not take turns with it.
-            _ => false,
-        };
-        if blocker.is_none() && !is_held_back && !locking.overlaps(needs) {
-            match needs {
-                Needs::Lock(_) => locking.add(needs),
-                _ => written.add(needs),
-            }
-            continue;
-        }
-        let is_late = now >= give_up_at(blocker, *deadline) || demand.until.is_some_and(|until| now >= until);
-        admissions[at] = if is_late {
-            let queued = || "a key is in use by other transactions; nothing was changed".to_string();
-            Admission::Refuse(ProposeError::Locked(blocker.map_or_else(queued, |blocker| blocker.describe())))
-        } else if waiting.has_room(demand.user.unwrap_or(0), WAITING_BYTES_MAX) {
-            waiting.add(demand.user.unwrap_or(0), command.len().max(WAITING_BYTES_MIN));
-            wanted.add(needs);
-            demand.since.get_or_insert(now);
-            Admission::Wait
-        } else {
-            Admission::Refuse(ProposeError::Overloaded)
+        let queued = &mut queue[at];
+        // Later holds don't count, so no series of readers delays a write for longer than one of them can.
+        admissions[at] = match is_held(&queued.demand.needs, queued.demand.held_since.unwrap_or(now)) {
+            true => hold(queued, now),
+            false => round.admit(queued, &blocker, now),
         };
     }
     admissions
+}
+
+/// Makes a proposal wait for a hold. That is brief and not its user's fault, so only its deadline applies.
+fn hold(Queued { demand, deadline, .. }: &mut Queued<'_>, now: Instant) -> Admission {
+    if now >= give_up_at(None, *deadline) {
+        let why = "a snapshot of a key is being taken; nothing was changed";
+        return Admission::Refuse(ProposeError::Locked(why.into()));
+    }
+    demand.held_since.get_or_insert(now);
+    demand.since.get_or_insert(now);
+    Admission::Wait
+}
+
+/// What the earlier proposals in the order have claimed.
+#[derive(Debug, Default)]
+struct Round {
+    /// The tags that each user is about to lock.
+    locking: BTreeMap<Holder, Tags>,
+    /// The tags of the writes that go. A lock on them could enter the log before these writes.
+    written: Tags,
+    /// The tags of the proposals that wait.
+    wanted: Tags,
+    waiting: Shares,
+    /// The users that have a proposal at the front in the next round.
+    passed_over: BTreeSet<Holder>,
+}
+
+impl Round {
+    fn admit(
+        &mut self,
+        Queued { command, demand, deadline }: &mut Queued<'_>,
+        blocker: impl Fn(&Needs) -> Option<Blocker>,
+        now: Instant,
+    ) -> Admission {
+        let needs = &demand.needs;
+        let blocker = blocker(needs);
+        let is_lock = matches!(needs, Needs::Lock(_));
+        // Waiting keeps only locks away from a proposal, so writes need not take turns with it.
+        let is_behind = is_lock && (self.wanted.conflicts_with(needs) || self.written.conflicts_with(needs));
+        let locker = self.locking.iter().find(|(_, tags)| tags.conflicts_with(needs)).map(|(user, _)| *user);
+        if blocker.is_none() && !is_behind && locker.is_none() {
+            let claimed =
+                if is_lock { self.locking.entry(demand.user).or_default() } else { &mut self.written };
+            claimed.add(needs);
+            return Admission::Go;
+        }
+        if now >= give_up_at(blocker, *deadline) || demand.until.is_some_and(|until| now >= until) {
+            let queued = || "a key is in use by other transactions; nothing was changed".to_string();
+            let why = blocker.map_or_else(queued, |blocker| blocker.describe());
+            return Admission::Refuse(ProposeError::Locked(why));
+        }
+        let user = demand.user.unwrap_or(0);
+        if !self.waiting.has_room(user, WAITING_BYTES_MAX) {
+            return Admission::Refuse(ProposeError::Overloaded);
+        }
+        self.waiting.add(user, command.len().max(WAITING_BYTES_MIN));
+        self.wanted.add(needs);
+        demand.since.get_or_insert(now);
+        if locker.is_some_and(|locker| locker != demand.user) && self.passed_over.insert(demand.user) {
+            demand.passed_over_at.get_or_insert(now);
+        }
+        Admission::Wait
+    }
+}
+
+/// The proposal with the lowest rank is considered first.
+fn rank(demand: &Demand, now: Instant) -> impl Ord + use<> {
+    let turn = (demand.passed_over_at.is_none(), demand.passed_over_at);
+    (!goes_first(demand), turn, demand.since.unwrap_or(now))
 }
 
 fn goes_first(demand: &Demand) -> bool {
@@ -103,7 +150,7 @@ fn goes_first(demand: &Demand) -> bool {
         Needs::Everything => true,
         // If those that have not waited went first, too, a stream of them would keep each lock out of the log.
         Needs::Decide(_) => demand.since.is_some(),
-        Needs::Write(tags) => tags.len() == 1 && demand.since.is_some(),
+        Needs::Write(tags) => tags.shared.len() + tags.exclusive.len() == 1 && demand.since.is_some(),
         Needs::Lock(_) | Needs::Nothing | Needs::Release | Needs::Unknown => false,
     }
 }
@@ -112,37 +159,48 @@ fn goes_first(demand: &Demand) -> bool {
 fn needs_of(command: &[u8]) -> Needs {
     match decode_command(command) {
         Ok(Command::Writes(writes)) => {
-            let tags: BTreeSet<u64> = writes.iter().map(|write| placement::hash(&write.key)).collect();
-            Needs::Write(tags.into_iter().collect())
+            Needs::Write(footprint_of_writes(writes.into_iter().map(|write| write.key).collect()))
+        }
+        // The leader leaves locked tags out of its removals, so only a hold delays them.
+        Ok(Command::RemoveExpired(expired)) => {
+            let written = expired.into_iter().map(|expired| expired.key).collect();
+            Needs::Write(Footprint { written, ..Footprint::default() })
         }
         // A split or a restore must find no intent, because only records move.
         Ok(Command::Assign(_)) => Needs::Everything,
-        // The leader leaves locked tags out of its removals.
         _ => Needs::Nothing,
     }
 }
 
 #[derive(Debug, Default)]
 struct Tags {
-    some: BTreeSet<u64>,
+    shared: BTreeSet<u64>,
+    exclusive: BTreeSet<u64>,
     is_everything: bool,
 }
 
 impl Tags {
     fn add(&mut self, needs: &Needs) {
         match needs {
-            Needs::Write(tags) | Needs::Decide(tags) | Needs::Lock(tags) => self.some.extend(tags),
+            Needs::Write(tags) | Needs::Decide(tags) | Needs::Lock(tags) => {
+                self.shared.extend(&tags.shared);
+                self.exclusive.extend(&tags.exclusive);
+            }
             Needs::Everything | Needs::Unknown => self.is_everything = true,
             Needs::Nothing | Needs::Release => {}
         }
     }
 
-    fn overlaps(&self, needs: &Needs) -> bool {
+    fn conflicts_with(&self, needs: &Needs) -> bool {
         match needs {
             Needs::Write(tags) | Needs::Decide(tags) | Needs::Lock(tags) => {
-                self.is_everything || tags.iter().any(|tag| self.some.contains(tag))
+                self.is_everything
+                    || tags.shared.iter().chain(&tags.exclusive).any(|tag| self.exclusive.contains(tag))
+                    || tags.exclusive.iter().any(|tag| self.shared.contains(tag))
             }
-            Needs::Everything | Needs::Unknown => self.is_everything || !self.some.is_empty(),
+            Needs::Everything | Needs::Unknown => {
+                self.is_everything || !self.shared.is_empty() || !self.exclusive.is_empty()
+            }
             Needs::Nothing | Needs::Release => false,
         }
     }
@@ -185,6 +243,14 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
+    fn writing(tags: &[u64]) -> Footprint {
+        Footprint { exclusive: tags.to_vec(), ..Footprint::default() }
+    }
+
+    fn testing(tags: &[u64]) -> Footprint {
+        Footprint { shared: tags.to_vec(), ..Footprint::default() }
+    }
+
     fn demands(needs: impl IntoIterator<Item = Needs>) -> Vec<Demand> {
         needs.into_iter().map(|needs| Demand { needs, ..Demand::default() }).collect()
     }
@@ -193,12 +259,13 @@ mod tests {
     fn round(demands: &mut Vec<Demand>, lock_age: Option<Duration>) -> Vec<Admission> {
         let (command, now) = (Bytes::new(), Instant::now() + 10 * SECOND);
         let lock = lock_age.map(|age| Blocker { since: now - age, home: PartitionId(7) });
-        let locked = Tags { some: [1].into(), is_everything: false };
+        let locked = Tags { exclusive: [1].into(), ..Tags::default() };
         let mut queue: Vec<Queued<'_>> = demands
             .iter_mut()
             .map(|demand| Queued { command: &command, demand, deadline: now + SECOND })
             .collect();
-        let admissions = decide(&mut queue, |needs| lock.filter(|_| locked.overlaps(needs)), false, now);
+        let admissions =
+            decide(&mut queue, |needs| lock.filter(|_| locked.conflicts_with(needs)), |_, _| false, now);
         let mut each = admissions.iter();
         demands.retain(|_| each.next() == Some(&Admission::Wait));
         admissions
@@ -208,25 +275,36 @@ mod tests {
     fn nobody_locks_a_tag_that_an_older_proposal_waits_for() {
         use Admission::{Go, Wait};
         use Needs::{Lock, Nothing, Write};
-        let mut queue = demands([Lock(vec![1, 2]), Lock(vec![2, 3]), Lock(vec![3]), Lock(vec![4]), Nothing]);
+        let mut queue = demands([
+            Lock(writing(&[1, 2])),
+            Lock(writing(&[2, 3])),
+            Lock(writing(&[3])),
+            Lock(writing(&[4])),
+            Nothing,
+        ]);
         assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Wait, Wait, Go, Go]);
         assert_eq!(round(&mut queue, None), [Go, Wait, Wait], "the first one locks its tags");
-        let mut queue = demands([Write(vec![1, 2]), Lock(vec![2])]);
+        let mut queue = demands([Write(writing(&[1, 2])), Lock(writing(&[2]))]);
         assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Wait]);
         assert_eq!(round(&mut queue, None), [Go, Wait]);
     }
 
     #[test]
     fn a_repeated_attempt_keeps_its_place() {
-        let mut queue = demands([Needs::Lock(vec![1])]);
+        let mut queue = demands([Needs::Lock(writing(&[1]))]);
         round(&mut queue, Some(SECOND));
-        queue.push(Demand { needs: Needs::Lock(vec![1]), since: Some(Instant::now()), ..Demand::default() });
+        queue.push(Demand {
+            needs: Needs::Lock(writing(&[1])),
+            since: Some(Instant::now()),
+            ..Demand::default()
+        });
         assert_eq!(round(&mut queue, None), [Admission::Wait, Admission::Go]);
     }
 
     #[test]
     fn a_waiting_transaction_keeps_no_write_from_a_free_tag() {
-        let mut queue = demands([Needs::Lock(vec![1, 2]), Needs::Everything, Needs::Write(vec![2])]);
+        let mut queue =
+            demands([Needs::Lock(writing(&[1, 2])), Needs::Everything, Needs::Write(writing(&[2]))]);
         assert_eq!(round(&mut queue, Some(SECOND)), [Admission::Wait, Admission::Wait, Admission::Go]);
     }
 
@@ -234,10 +312,10 @@ mod tests {
     fn a_split_and_a_commit_wait_only_for_the_present_locks() {
         use Admission::{Go, Wait};
         use Needs::{Decide, Everything, Lock};
-        let mut queue = demands([Lock(vec![1]), Lock(vec![5]), Everything]);
+        let mut queue = demands([Lock(writing(&[1])), Lock(writing(&[5])), Everything]);
         assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Wait, Wait]);
         assert_eq!(round(&mut queue, None), [Wait, Wait, Go]);
-        queue.extend(demands([Decide(vec![1])]));
+        queue.extend(demands([Decide(writing(&[1]))]));
         assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Go, Wait]);
         assert_eq!(round(&mut queue, None), [Wait, Go]);
     }
@@ -246,22 +324,65 @@ mod tests {
     fn writes_and_locks_of_one_tag_take_turns() {
         use Admission::{Go, Wait};
         use Needs::{Lock, Write};
-        let mut queue = demands([Lock(vec![1]), Lock(vec![1]), Write(vec![1])]);
+        let mut queue = demands([Lock(writing(&[1])), Lock(writing(&[1])), Write(writing(&[1]))]);
         assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Wait, Wait]);
-        queue.extend(demands([Write(vec![1])]));
+        queue.extend(demands([Write(writing(&[1]))]));
         assert_eq!(round(&mut queue, None), [Wait, Wait, Go, Go]);
-        queue.extend(demands([Write(vec![1])]));
+        queue.extend(demands([Write(writing(&[1]))]));
         assert_eq!(round(&mut queue, None), [Go, Wait, Wait], "new writes don't keep the lock out");
         assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Wait]);
         assert_eq!(round(&mut queue, None), [Wait, Go]);
     }
 
+    #[test]
+    fn shared_locks_go_together_but_wait_behind_a_write() {
+        use Admission::{Go, Wait};
+        use Needs::{Decide, Lock, Write};
+        let mut queue = demands([Lock(testing(&[2])), Lock(testing(&[2])), Decide(testing(&[2]))]);
+        assert_eq!(round(&mut queue, None), [Go, Go, Go]);
+        let mut queue = demands([Lock(testing(&[2])), Write(writing(&[2])), Lock(testing(&[2]))]);
+        assert_eq!(round(&mut queue, None), [Go, Wait, Wait]);
+        assert_eq!(round(&mut queue, None), [Go, Wait]);
+        assert_eq!(round(&mut demands([Lock(testing(&[1]))]), Some(SECOND)), [Wait]);
+    }
+
+    #[test]
+    fn users_take_turns_at_a_lock() {
+        let of = |user| Demand { needs: Needs::Lock(writing(&[1])), user: Some(user), ..Demand::default() };
+        let mut queue = Vec::from([7, 7, 7, 7, 8, 8, 8, 9].map(of));
+        let mut served = Vec::new();
+        while !queue.is_empty() {
+            let users: Vec<u64> = queue.iter().filter_map(|demand| demand.user).collect();
+            let admissions = round(&mut queue, None);
+            served.extend(
+                admissions.iter().position(|admission| *admission == Admission::Go).map(|at| users[at]),
+            );
+        }
+        assert_eq!(served, [7, 8, 9, 7, 8, 7, 8, 7]);
+    }
+
+    #[test]
+    fn a_write_waits_only_for_the_holds_that_it_has_found() {
+        let command = Bytes::new();
+        let start = Instant::now();
+        let mut demand =
+            Demand { needs: Needs::Write(writing(&[1])), until: Some(start), ..Demand::default() };
+        let mut admit = |placed_at: Instant, now| {
+            let queued = Queued { command: &command, demand: &mut demand, deadline: start + 5 * SECOND };
+            decide(&mut [queued], |_| None, |_, since| placed_at <= since, now).remove(0)
+        };
+        assert_eq!(admit(start, start), Admission::Wait);
+        assert_eq!(admit(start, start + SECOND), Admission::Wait, "its patience is for locks");
+        assert!(matches!(admit(start, start + 5 * SECOND), Admission::Refuse(ProposeError::Locked(_))));
+        assert_eq!(admit(start + SECOND, start + SECOND), Admission::Go);
+    }
+
     proptest::proptest! {
-        /// The gate does not choose the order within a batch, so a lock must share its tags with nothing else in it.
+        /// The gate does not choose the order within a batch, so a lock must conflict with nothing else in it.
         #[test]
         fn a_lock_enters_the_log_alone(kinds in proptest::collection::vec((0..4u8, 0..3u64, 0..3u64, 0..3u32), 1..8)) {
             let demand = |&(kind, first, second, age): &(u8, u64, u64, u32)| {
-                let tags = Vec::from_iter(BTreeSet::from([first, second]));
+                let tags = Footprint { shared: Vec::from_iter((second != first).then_some(second)), ..writing(&[first]) };
                 let needs = [Needs::Lock, Needs::Write, Needs::Decide, |_| Needs::Everything][usize::from(kind)](tags);
                 Demand { needs, since: (age > 0).then(|| Instant::now() + age * SECOND), ..Demand::default() }
             };
@@ -273,23 +394,25 @@ mod tests {
             for lock in going.iter().filter(|needs| matches!(needs, Needs::Lock(_))) {
                 let mut locked = Tags::default();
                 locked.add(lock);
-                proptest::prop_assert_eq!(going.iter().filter(|needs| locked.overlaps(needs)).count(), 1);
+                proptest::prop_assert_eq!(going.iter().filter(|needs| locked.conflicts_with(needs)).count(), 1);
             }
         }
     }
 
     #[test]
     fn nobody_waits_for_an_old_lock() {
-        let admissions =
-            round(&mut demands([Needs::Write(vec![1, 2]), Needs::Write(vec![2])]), Some(LOCK_AGE_MAX));
+        let admissions = round(
+            &mut demands([Needs::Write(writing(&[1, 2])), Needs::Write(writing(&[2]))]),
+            Some(LOCK_AGE_MAX),
+        );
         let [Admission::Refuse(error), Admission::Go] = &admissions[..] else { panic!("{admissions:?}") };
         assert!(error.to_string().contains("waits for partition p7"), "{error}");
     }
 
     #[test]
     fn one_user_leaves_room_for_others_to_wait() {
-        let mut queue = demands(vec![Needs::Lock(vec![1]); 3000]);
-        queue.push(Demand { needs: Needs::Write(vec![1]), user: Some(9), ..Demand::default() });
+        let mut queue = demands(vec![Needs::Lock(writing(&[1])); 3000]);
+        queue.push(Demand { needs: Needs::Write(writing(&[1])), user: Some(9), ..Demand::default() });
         assert_eq!(round(&mut queue, Some(SECOND)).last(), Some(&Admission::Wait));
         assert_eq!(queue.len(), 1024 + 1);
     }

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use prost::Message as _;
 use rushkv_base::types::PartitionId;
 use rushkv_protocol::error::{Error, Reason, Result};
-use rushkv_protocol::prefix_end;
 use rushkv_protocol::proto::v1::{TxnResponse, TxnResult};
 use rushkv_protocol::txn::Access;
 use rushkv_protocol::txn::effect::{Branch, Branches, Changed, Growth, POSITION, Usage};
+use rushkv_raft::Footprint;
 
 use super::evaluation::{Reply, from_reply, response_bytes, to_reply};
 use crate::kv::{Keys, Txn};
@@ -76,20 +76,32 @@ pub fn divide(txn: &Txn, partition_of: impl Fn(u64) -> PartitionId) -> Vec<Slice
     parts.into_iter().map(slice).collect()
 }
 
-/// Returns the hash of each tag of a slice, with a range that contains all keys that the slice uses in it.
-pub(super) fn spans(slice: &Txn) -> BTreeMap<u64, Keys> {
+/// Returns what a transaction or a slice needs from the gate. A tag that neither branch writes is shared.
+pub fn footprint(txn: &Txn) -> Footprint {
+    let mut footprint = footprint_of_writes(txn.writes().map(|write| write.key.clone()).collect());
+    if footprint.exclusive.is_empty() || !txn.has_one_tag() {
+        footprint.shared = txn.tags();
+        footprint.shared.retain(|tag| footprint.exclusive.binary_search(tag).is_err());
+    }
+    footprint
+}
+
+pub(super) fn footprint_of_writes(written: Vec<Bytes>) -> Footprint {
+    let mut exclusive: Vec<u64> = written.iter().map(|key| placement::hash(key)).collect();
+    exclusive.sort_unstable();
+    exclusive.dedup();
+    Footprint { shared: Vec::new(), exclusive, written }
+}
+
+/// Returns the hash of each tag of these keys, with a range that contains all of its keys among them.
+pub(super) fn spans<'a>(keys: impl Iterator<Item = &'a Bytes>) -> BTreeMap<u64, Keys> {
     let mut spans: BTreeMap<u64, Keys> = BTreeMap::new();
-    for access in slice.accesses() {
-        let Keys { start, end } = match access {
-            Access::Scan(keys) => keys.clone(),
-            Access::Read(_) | Access::Write(_) => Keys::one(access.key().clone()),
+    for key in keys {
+        let Keys { start, end } = match key.len() < SPAN_BYTES_MAX {
+            true => Keys::one(Bytes::copy_from_slice(key)),
+            false => Keys::prefix(Bytes::copy_from_slice(&key[..SPAN_BYTES_MAX])),
         };
-        let start = Bytes::copy_from_slice(&start[..start.len().min(SPAN_BYTES_MAX)]);
-        let end = match end.len() > SPAN_BYTES_MAX {
-            true => prefix_end(&end[..SPAN_BYTES_MAX]).unwrap_or_default(),
-            false => end,
-        };
-        let tag = placement::hash(access.key());
+        let tag = placement::hash(key);
         let span = spans.entry(tag).or_insert_with(|| Keys { start: start.clone(), end: end.clone() });
         span.start = start.min(span.start.clone());
         if end.is_empty() || !span.ends_after(&end) {
@@ -130,6 +142,10 @@ impl Report {
         let (then, records_then) = separate(then);
         let (otherwise, records_otherwise) = separate(otherwise);
         (Report { failed_condition, then, otherwise }, [records_then, records_otherwise])
+    }
+
+    pub fn has_failed_condition(&self) -> bool {
+        self.failed_condition.is_some()
     }
 
     /// Returns the memory that the results need, in bytes.
@@ -197,6 +213,10 @@ impl Merger {
         if self.failed_condition.is_none() {
             self.then.add(&positions.then, report.then);
         }
+    }
+
+    pub fn has_failed_condition(&self) -> bool {
+        self.failed_condition.is_some()
     }
 
     /// Returns whether the slices so far write in the branch that `succeeded` selects.

@@ -5,6 +5,7 @@
 //! because the next procedures of its batch build on what it has written.
 
 use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -19,8 +20,9 @@ use rushkv_protocol::txn::effect::Changed;
 use rushkv_raft::Overlay;
 
 use super::entries::{decision_key, decode_value, encode_value, intent_key};
-use super::evaluation::{evaluate, evaluate_both, store, to_reply};
+use super::evaluation::{Terms, evaluate, evaluate_both, is_provisional, store, to_reply};
 use super::slices::spans;
+use super::snapshot::{Open, Opened, Validity};
 use super::{
     AttemptId, Decision, Evaluated, Failure, Finished, Frozen, Intent, IntentId, Lock, Merger, Pending,
     Positions, Prepared, ReadLimit, Released, Report, shortened,
@@ -28,7 +30,7 @@ use super::{
 use crate::kv::assignment::moment;
 use crate::kv::machine::TIME;
 use crate::kv::read::decode_now;
-use crate::kv::{Assignment, Command, Decided, FullQuotas, Txn};
+use crate::kv::{Assignment, Command, Decided, FullQuotas, Keys, Txn};
 
 /// Maximum number of intents in a Finish or an Ask.
 pub const INTENTS_PER_STEP_MAX: usize = 1024;
@@ -40,10 +42,14 @@ pub enum Step {
     Finish(Vec<Finish>),
     /// Asks the home what is to become of these intents.
     Ask(Vec<(AttemptId, IntentId)>),
-    /// Evaluates a slice that only reads, without a lock.
-    Read(Arc<Txn>),
-    /// Asks whether the result of a Read is still valid.
+    /// The first round of a [pass](super::snapshot).
+    Open(Box<Open>),
+    /// Asks whether what an Open has seen is still true.
     Validate(Validity),
+    /// Asks the home which of these attempts are running. Unlike an Ask, it never logs an entry.
+    Poll(Vec<AttemptId>),
+    /// Ends the hold with this number.
+    Release(u64),
 }
 
 /// The response to a [`Step`].
@@ -55,19 +61,27 @@ pub enum Answer {
     Finished(usize),
     /// The fate of each intent, or `None` while its attempt is running.
     Fates(Vec<Option<Fate>>),
-    Read(Validity, Report),
-    /// The response to Validate if nothing has changed.
-    Valid,
-    /// A read needs locks, because other transactions use its keys.
-    Conflict,
+    /// A condition has failed in a transaction without `otherwise`, so there is no intent.
+    Doomed(Report),
+    Opened(Box<Opened>),
+    /// Whether nothing has changed since the Open.
+    Valid(bool),
+    /// The attempts of a Poll that are running.
+    Running(BTreeSet<AttemptId>),
+    Released,
 }
 
 impl Answer {
     /// Returns the memory that the results in it need, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
-            Answer::Prepared(_, report) | Answer::Read(_, report) => report.bytes(),
-            Answer::Finished(_) | Answer::Fates(_) | Answer::Valid | Answer::Conflict => 0,
+            Answer::Prepared(_, report) | Answer::Doomed(report) => report.bytes(),
+            Answer::Opened(opened) => opened.bytes(),
+            Answer::Finished(_)
+            | Answer::Fates(_)
+            | Answer::Valid(_)
+            | Answer::Running(_)
+            | Answer::Released => 0,
         }
     }
 }
@@ -82,6 +96,26 @@ pub struct Prepare {
     pub patience_ms: u32,
     /// How long earlier attempts at the transaction have taken, in milliseconds. Older transactions go first.
     pub age_ms: u32,
+    /// Whether the attempt may already have locks in later partitions. It could then deadlock, so it waits only for locks that
+    /// are about to be released.
+    pub is_out_of_order: bool,
+    /// Whether any slice of the transaction has something to do after a failed condition.
+    pub has_otherwise: bool,
+}
+
+impl Prepare {
+    /// Returns a Prepare that waits for no lock, and always takes its own.
+    pub fn new(attempt: AttemptId, home: PartitionId, slice: Arc<Txn>) -> Prepare {
+        Prepare {
+            attempt,
+            home,
+            slice,
+            patience_ms: 0,
+            age_ms: 0,
+            is_out_of_order: false,
+            has_otherwise: true,
+        }
+    }
 }
 
 /// Ends an intent, if it still exists.
@@ -98,16 +132,6 @@ pub struct Finish {
 pub enum Fate {
     Commit { succeeded: bool },
     Abort,
-}
-
-/// What the result of a Read depends on.
-#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct Validity {
-    /// The hashes of the tags, in ascending order. They must not change after the revision.
-    pub tags: Vec<u64>,
-    pub revision: u64,
-    /// The last partition time at which all records that were read are alive.
-    pub alive_until: u64,
 }
 
 /// What a procedure knows besides its overlay.
@@ -173,14 +197,22 @@ pub fn prepare(
     context: Context<'_>,
     overlay: &mut Overlay,
 ) -> Planned<Answer> {
-    let Prepare { attempt, home, ref slice, .. } = *prepare;
-    let tags = spans(slice);
-    context.check_range(&Vec::from_iter(tags.keys().copied()))?;
+    let Prepare { attempt, home, ref slice, has_otherwise, .. } = *prepare;
+    let hashes = slice.tags();
+    context.check_range(&hashes)?;
     if !context.pending.locks.has_room(user) {
         return Err(overloaded("are holding locks").into());
     }
-    let (branches, _) = evaluate_both(slice, overlay, context.assignment, read_limit)?;
-    let (report, [then, otherwise]) = Report::of(branches);
+    let frozen = context.pending.locks.frozen_among(&hashes);
+    let terms = Terms { assignment: context.assignment, read_limit, frozen: &frozen };
+    let (report, [then, otherwise]) = Report::of(evaluate_both(slice, overlay, terms)?);
+    if report.has_failed_condition() && !has_otherwise {
+        // The transaction takes place now, without an effect. The entry proves that this leader was current.
+        return Ok((Command::Finished(Finished::empty(overlay)), Answer::Doomed(report)));
+    }
+    let mut written = spans(slice.writes().map(|write| &write.key));
+    let tags: BTreeMap<u64, Option<Keys>> =
+        hashes.into_iter().map(|tag| (tag, written.remove(&tag))).collect();
     let at = moment(context.assignment.as_ref(), overlay.index, overlay.time);
     let lock = Lock { attempt, home, user, revision: at.revision, stamp: at.now, tags };
     let prepared = Prepared { index: overlay.index, intent: Intent { lock, then, otherwise } };
@@ -203,9 +235,11 @@ pub fn decide(
     if injected!(EvaluatedAtAppliedTime) {
         overlay.time = decode_now(overlay.get(TIME)?)?;
     }
+    let frozen = context.pending.locks.frozen_among(&decide.tags);
+    let terms = Terms { assignment: context.assignment, read_limit, frozen: &frozen };
     let Effect { result, records, decision } = match &decide.others {
-        None => decide_alone(decide, read_limit, reserve, context, overlay)?,
-        Some(others) => decide_last(&decide.txn, others, read_limit, reserve, context, overlay)?,
+        None => decide_alone(decide, terms, reserve, context, overlay)?,
+        Some(others) => decide_last(&decide.txn, others, terms, reserve, context, overlay)?,
     };
     let reply = encode(&to_reply(result.as_ref().map(|response| shortened(response).encode_to_vec())));
     let is_left_out = records.is_empty() && injected!(EmptyEntryLeftOut);
@@ -229,7 +263,7 @@ impl Effect {
 
 fn decide_alone(
     decide: &Decide,
-    read_limit: ReadLimit,
+    terms: Terms<'_>,
     reserve: impl Fn(usize) -> Result<()>,
     context: Context<'_>,
     overlay: &mut Overlay,
@@ -237,7 +271,7 @@ fn decide_alone(
     // A lack of room for the results is not the outcome of the transaction, so a retry must not get it from the log.
     let has_no_room = Cell::new(false);
     let reserve = |bytes| reserve(bytes).inspect_err(|_| has_no_room.set(true));
-    match evaluate(&decide.txn, overlay, context.assignment, read_limit, context.quotas, reserve) {
+    match evaluate(&decide.txn, overlay, terms, context.quotas, reserve) {
         Ok((mut response, records)) => {
             // Whether several tags share a partition must not show, because a split can change it.
             if decide.tags.len() > 1 {
@@ -245,7 +279,9 @@ fn decide_alone(
             }
             Ok(Effect { result: Ok(response), records, decision: None })
         }
-        Err(Failure::Rejected(error)) if !has_no_room.get() && error.reason != Reason::Overloaded => {
+        Err(Failure::Rejected(error))
+            if !has_no_room.get() && error.reason != Reason::Overloaded && !is_provisional(&error) =>
+        {
             Ok(Effect::failure(error))
         }
         Err(failure) => Err(failure),
@@ -255,7 +291,7 @@ fn decide_alone(
 fn decide_last(
     slice: &Txn,
     others: &Others,
-    read_limit: ReadLimit,
+    terms: Terms<'_>,
     reserve: impl Fn(usize) -> Result<()>,
     context: Context<'_>,
     overlay: &mut Overlay,
@@ -264,8 +300,7 @@ fn decide_last(
     if !home.has_room() {
         return Err(overloaded("have not finished yet").into());
     }
-    let (branches, _) = evaluate_both(slice, overlay, context.assignment, read_limit)?;
-    let (report, [then, otherwise]) = Report::of(branches);
+    let (report, [then, otherwise]) = Report::of(evaluate_both(slice, overlay, terms)?);
     reserve(report.bytes())?;
     // In any other term, another leader may have told the other partitions to abort.
     if !home.end(others.attempt).is_some_and(|term| term == overlay.term || injected!(RunningSurvivesTerm)) {
@@ -362,13 +397,8 @@ pub fn read_slice(
     frozen: &Frozen,
     assignment: Option<Assignment>,
     overlay: &mut Overlay,
-) -> Evaluated<Answer> {
-    let tags = slice.tags();
-    if tags.iter().any(|tag| frozen.get(*tag).is_some()) {
-        return Ok(Answer::Conflict);
-    }
+) -> Evaluated<Report> {
     overlay.time = decode_now(overlay.get(TIME)?)?;
-    let revision = moment(assignment.as_ref(), overlay.index, 0).revision;
-    let (branches, alive_until) = evaluate_both(slice, overlay, assignment, ReadLimit::Reader)?;
-    Ok(Answer::Read(Validity { tags, revision, alive_until }, Report::of(branches).0))
+    let terms = Terms { assignment, read_limit: ReadLimit::Reader, frozen };
+    Ok(Report::of(evaluate_both(slice, overlay, terms)?).0)
 }

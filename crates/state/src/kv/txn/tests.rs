@@ -84,7 +84,7 @@ proptest! {
     #[test]
     fn a_span_contains_the_keys_of_its_tag(lengths in prop::collection::vec((0..200usize, any::<u8>()), 1..4)) {
         let keys: Vec<Bytes> = lengths.iter().map(|(length, byte)| [b"{t}", &vec![*byte; *length][..]].concat().into()).collect();
-        let spans = slices::spans(&Txn { then: keys.iter().cloned().map(Op::Get).collect(), ..Txn::default() });
+        let spans = slices::spans(keys.iter());
         let span = &spans[&placement::hash(b"t")];
         prop_assert!(keys.iter().all(|key| span.contains(key)) && span.start.len() + span.end.len() <= 128);
     }
@@ -93,13 +93,14 @@ proptest! {
 const ATTEMPT: AttemptId = AttemptId { cluster: 1, number: 2 };
 const TERM: u64 = 3;
 
-/// A leader without Raft. Each step runs at the next index, with the time 1000.
+/// A leader without Raft. Each step runs at the next index, by default with the time 1000.
 struct Leader {
     bench: Bench,
     machine: Machine,
     overlay: Overlay,
     log: Vec<Bytes>,
     applied: usize,
+    time: u64,
 }
 
 impl Leader {
@@ -113,6 +114,7 @@ impl Leader {
             machine,
             log: Vec::new(),
             applied: 0,
+            time: 1000,
         }
     }
 
@@ -126,7 +128,7 @@ impl Leader {
         procedure: impl FnOnce(Context<'_>, &mut Overlay) -> Planned<T>,
     ) -> rushkv_protocol::error::Result<T> {
         self.overlay.index = self.log.len() as u64 + 1;
-        self.overlay.time = 1000;
+        self.overlay.time = self.time;
         self.overlay.term = TERM;
         let (pending, assignment) = (self.pending(), self.machine.totals().assignment());
         let (command, result) = procedure(
@@ -150,8 +152,7 @@ impl Leader {
     }
 
     fn prepare(&mut self, attempt: AttemptId, slice: Txn) -> u64 {
-        let prepare =
-            Prepare { attempt, home: PartitionId(9), slice: Arc::new(slice), patience_ms: 0, age_ms: 0 };
+        let prepare = Prepare::new(attempt, PartitionId(9), Arc::new(slice));
         match self.plan(|context, overlay| steps::prepare(&prepare, 0, ReadLimit::Small, context, overlay)) {
             Ok(Answer::Prepared(index, _)) => index,
             other => panic!("{other:?}"),
@@ -192,7 +193,10 @@ impl Leader {
     }
 
     fn is_locked(&self, key: &str) -> bool {
-        self.pending().locks.blocker(&Needs::Write(vec![placement::hash(key.as_bytes())])).is_some()
+        self.pending()
+            .locks
+            .blocker(&Needs::Write(slices::footprint_of_writes(vec![key.to_string().into()])))
+            .is_some()
     }
 }
 
@@ -261,7 +265,8 @@ fn the_time_of_a_locked_tag_stands_still() {
     let locks = &leader.pending().locks;
     let waited =
         futures_util::FutureExt::now_or_never(locks.wait(Wanted::Tags(&[]), tokio::time::Instant::now()));
-    let index = leader.prepare(ATTEMPT, Txn::default().when(Condition::Exists("locked".into())));
+    let slice = Txn::default().when(Condition::Exists("locked".into())).then(Write::delete("{locked}other"));
+    let index = leader.prepare(ATTEMPT, slice);
     leader.apply();
     leader.bench.time = Some(2000);
     leader.log.push(encode_command(&Command::RemoveExpired(Vec::new())));
@@ -293,6 +298,32 @@ fn the_time_of_a_locked_tag_stands_still() {
             Ok(())
         });
     assert_eq!(response.map(|it| (it.succeeded, it.revision)).unwrap(), (true, index - 1));
+}
+
+/// The read does not wait for shared locks, so they can be older than it.
+#[test]
+fn a_shared_tag_has_the_time_of_its_oldest_lock() {
+    let mut leader = Leader::new();
+    let put = Write::add_with("k", 1, Some(std::time::Duration::from_millis(50)));
+    leader.log.push(encode_command(&Command::Writes(vec![put])));
+    leader.apply();
+    leader.prepare(ATTEMPT, Txn::default().when(Condition::Exists("k".into())));
+    leader.apply();
+    leader.bench.time = Some(2000);
+    leader.time = 2000;
+    leader.prepare(
+        AttemptId { number: 7, ..ATTEMPT },
+        Txn::default().when(Condition::Absent("{k}other".into())),
+    );
+    leader.apply();
+
+    let locks = &leader.pending().locks;
+    let tags = [placement::hash(b"k")];
+    let waited =
+        futures_util::FutureExt::now_or_never(locks.wait(Wanted::Tags(&tags), tokio::time::Instant::now()));
+    let view = leader.bench.keyspace().view().unwrap();
+    let frozen = locks.frozen_in(&view, waited.unwrap().unwrap()).unwrap();
+    assert!(leader.get("k").is_some() && kv::get_in(&view, b"k", &frozen).unwrap().is_some());
 }
 
 #[test]
@@ -347,7 +378,7 @@ async fn a_finish_lingers_only_briefly_and_only_while_nobody_needs_it() {
         pending.admit(&mut queue).remove(0)
     };
     let mut queue =
-        [Needs::Release, Needs::Write(vec![7])].map(|needs| Demand { needs, ..Demand::default() });
+        [Needs::Release, Needs::Write(Default::default())].map(|needs| Demand { needs, ..Demand::default() });
     assert_eq!((first_turn(&mut queue[..1]), first_turn(&mut queue)), (Admission::Wait, Admission::Go));
 
     let mut read = Box::pin(pending.locks.wait(Wanted::Tags(&tags), deadline));

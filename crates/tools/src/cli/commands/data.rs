@@ -34,10 +34,11 @@ pub(super) fn keys(prefix: Option<OsString>, start: Option<OsString>, end: Optio
 pub(in crate::cli) async fn get(session: &mut Session, get: Get) -> Outcome {
     let key = bytes(get.key);
     let client = &session.client;
-    let record = match get.touch {
-        Some(ttl) => client.get_and_touch(key.clone(), ttl).await?,
-        None if get.stale => client.get_stale(key.clone()).await?,
-        None => client.get(key.clone()).await?,
+    let record = match (get.touch, get.snapshot) {
+        (Some(ttl), _) => client.get_and_touch(key.clone(), ttl).await?,
+        (None, Some(id)) => client.snapshot_with_id(id)?.get(key.clone()).await?,
+        (None, None) if get.stale => client.get_stale(key.clone()).await?,
+        (None, None) => client.get(key.clone()).await?,
     };
     if get.stale {
         // Report the stale read before the value, because the value may end without a newline.
@@ -108,7 +109,10 @@ async fn print_records(session: &mut Session, scan: Scan) -> Outcome {
         (keys(scan.prefix.or(scan.positional), scan.start, scan.end), scan.stale);
     let options =
         ScanOptions { start, end, limit: scan.limit, keys_only, reverse: scan.reverse, stale: is_stale };
-    let mut records = session.client.scan(options);
+    let mut records = match scan.snapshot {
+        Some(id) => session.client.snapshot_with_id(id)?.scan(options).boxed(),
+        None => session.client.scan(options).boxed(),
+    };
     let printer = &mut session.printer;
     if scan.print0 {
         while let Some(record) = records.next().await {

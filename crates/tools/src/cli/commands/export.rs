@@ -3,7 +3,7 @@
 use std::io::{BufWriter, Write};
 use std::path::Path;
 
-use futures_util::TryStreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::time::Instant;
@@ -16,7 +16,7 @@ use crate::files::Output;
 use crate::terminal::signals::Listener;
 use crate::terminal::text::unix_ms;
 use crate::terminal::{EXIT_PIPE, Fault, Format, Outcome};
-use rushkv_client::{Client, ScanOptions};
+use rushkv_client::{Client, Keys, ScanOptions};
 
 /// Number of keys between two updates of the progress bar.
 const BAR_EVERY: u64 = 1024;
@@ -92,19 +92,34 @@ async fn copy(
     count: &mut u64,
     mut write: impl FnMut(&[u8]) -> Result<(), Fault>,
 ) -> Result<(), Fault> {
-    let (started, (mut export, mut line)) = (Instant::now(), framing::Export::start(unix_ms()));
+    let options = options(args);
+    let snapshot = match args.snapshot {
+        true => {
+            Some(client.snapshot([Keys { start: options.start.clone(), end: options.end.clone() }]).await?)
+        }
+        false => None,
+    };
+    let started = Instant::now();
+    let (mut export, mut line) = framing::Export::start(unix_ms());
     write(&line)?;
-    let mut records = client.scan(options(args));
+    let mut records = match &snapshot {
+        Some(snapshot) => snapshot.scan(options).boxed(),
+        None => client.scan(options).boxed(),
+    };
     while let Some(record) = records.try_next().await? {
         line.clear();
         // The times to live count from the start. Otherwise, the last keys of a long export would expire early.
-        jsonl::encode(&record.key, &record.value, record.ttl.map(|ttl| ttl + started.elapsed()), &mut line);
+        let ttl = record.ttl.map(|ttl| if snapshot.is_some() { ttl } else { ttl + started.elapsed() });
+        jsonl::encode(&record.key, &record.value, ttl, &mut line);
         export.add(&line);
         write(&line)?;
         *count = export.keys;
         if count.is_multiple_of(BAR_EVERY) {
             bar.set_position(*count);
         }
+    }
+    if let Some(snapshot) = snapshot {
+        snapshot.close().await;
     }
     write(&export.trailer())
 }

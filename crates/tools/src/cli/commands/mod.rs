@@ -12,6 +12,7 @@ pub(super) mod lock;
 mod position_file;
 pub(super) mod prefix_deletion;
 mod process_tree;
+pub(super) mod snapshot;
 pub(super) mod txn;
 pub(super) mod watch;
 pub(super) mod write;

@@ -100,7 +100,7 @@ fn operation(text: &str) -> Result<Op, Fault> {
     let invalid = || {
         Fault::Usage(format!(
             "a transaction can't run {:?}; use put, get, delete, touch, persist, incr or scan, without stdin, \
-             --stale, --touch, --print0 and delete --prefix",
+             --stale, --snapshot, --touch, --print0 and delete --prefix",
             excerpt(text)
         ))
     };
@@ -113,13 +113,13 @@ fn operation(text: &str) -> Result<Op, Fault> {
     };
     Ok(match *command {
         _ if command.reads_stdin() => return Err(invalid()),
-        Command::Get(Get { key, stale: false, touch: None }) => Op::Get(bytes(key)),
+        Command::Get(Get { key, stale: false, touch: None, snapshot: None }) => Op::Get(bytes(key)),
         Command::Put(_)
         | Command::Delete(Delete { key: Some(_), .. })
         | Command::Touch(_)
         | Command::Persist(_)
         | Command::Incr(_) => write::of_command(*command)?.into(),
-        Command::Scan(it) if !it.stale && !it.print0 => Op::Scan {
+        Command::Scan(it) if !it.stale && !it.print0 && it.snapshot.is_none() => Op::Scan {
             keys: keys(it.prefix.or(it.positional), it.start, it.end),
             limit: it.limit.map_or(0, |limit| limit.try_into().unwrap_or(u32::MAX)),
             keys_only: it.keys_only,

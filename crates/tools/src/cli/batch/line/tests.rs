@@ -141,8 +141,9 @@ fn a_probable_mistake_is_an_error_with_a_hint() {
 
 #[test]
 fn other_commands_are_split_into_words() {
-    let get =
-        |key: &str, stale| Line::Run(Box::new(Command::Get(Get { key: key.into(), stale, touch: None })));
+    let get = |key: &str, stale| {
+        Line::Run(Box::new(Command::Get(Get { key: key.into(), stale, touch: None, snapshot: None })))
+    };
     let run = |command| Line::Run(Box::new(command));
     for (line, want) in [
         ("get k", Some(get("k", false))),

@@ -1,0 +1,70 @@
+//! The reads of a snapshot.
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use pyo3::prelude::*;
+use rushkv_client::{self as kv, ScanOptions};
+
+use crate::call::Call;
+use crate::feed::Feed;
+use crate::operations::Range;
+use crate::process::{Local, runtime};
+use crate::values;
+
+#[pyclass(frozen)]
+pub struct Snapshot(Local<Owner>);
+
+/// Drops its snapshot within the runtime, which then closes it. Until then, it is always set.
+struct Owner(Option<kv::Snapshot>);
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        let runtime = runtime();
+        let _entered = runtime.as_ref().map(|runtime| runtime.enter());
+        self.0.take();
+    }
+}
+
+impl Snapshot {
+    pub fn new(snapshot: kv::Snapshot) -> Snapshot {
+        Snapshot(Local::new(Owner(Some(snapshot))))
+    }
+
+    fn native(&self) -> PyResult<kv::Snapshot> {
+        Ok(self.0.get()?.0.clone().expect("only the drop takes the snapshot"))
+    }
+}
+
+#[pymethods]
+impl Snapshot {
+    fn get(&self, key: Bytes) -> PyResult<Call> {
+        let snapshot = self.native()?;
+        Ok(Call::new(async move { Ok(snapshot.get(key).await?.map(values::record)) }))
+    }
+
+    fn get_many(&self, keys: Vec<Bytes>) -> PyResult<Call> {
+        let snapshot = self.native()?;
+        Ok(Call::new(async move {
+            let found = snapshot.get_many(keys).await?.into_iter();
+            Ok(Vec::from_iter(found.map(|record| record.map(|record| record.value))))
+        }))
+    }
+
+    fn scan(&self, range: Range, limit: Option<u64>, keys_only: bool, reverse: bool) -> PyResult<Feed> {
+        let (start, end) = range;
+        let records =
+            self.native()?.scan(ScanOptions { start, end, limit, keys_only, reverse, stale: false });
+        Ok(Feed::new(records.map(|record| record.map(values::record))))
+    }
+
+    /// A forked child leaves the snapshot to its parent.
+    fn close(&self) -> PyResult<Call> {
+        let snapshot = self.0.own().and_then(|owner| owner.0.clone());
+        Call::detached(async move {
+            if let Some(snapshot) = snapshot {
+                snapshot.close().await;
+            }
+            Ok(())
+        })
+    }
+}

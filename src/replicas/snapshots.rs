@@ -1,0 +1,242 @@
+//! The snapshots that clients have open, as far as this node has their [pins](Pin). A node keeps its pins when it stops leading.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rushkv_protocol::keys::quoted;
+use tokio::time::Instant;
+
+use super::{LocalReplica, Replica, Replicas, costs};
+use crate::budget::Call;
+use crate::budget::work::Kind;
+use crate::error::{Error, Reason, Result, invalid};
+use crate::fair_limit::{FairLimit, Holder, Reservation};
+use crate::kv::Record;
+use crate::kv::txn::snapshot::{Ending, Pin};
+use crate::limits::{MESSAGE_BYTES_MAX, SNAPSHOT_IDLE_MAX, SNAPSHOTS_MAX};
+use crate::raft::{Keyspace, KeyspaceId};
+use crate::request::{KeepSnapshot, SnapshotId};
+use crate::types::{NodeId, PartitionId};
+use crate::waits::Wait;
+
+/// Returns the error for a snapshot that can no longer be read.
+pub(crate) fn expired(why: &str) -> Error {
+    Error::new(Reason::SnapshotExpired, format!("the snapshot has ended: {why}"))
+}
+
+fn unknown() -> Error {
+    let seconds = SNAPSHOT_IDLE_MAX.as_secs();
+    expired(&format!(
+        "it was closed, was not read for {seconds} s, belongs to another user, or a node has restarted"
+    ))
+}
+
+/// The open snapshots of a node, by user and number.
+#[derive(Debug)]
+pub(crate) struct Snapshots {
+    open: Mutex<BTreeMap<(Holder, u64), Snapshot>>,
+    slots: Arc<FairLimit>,
+    memory: Arc<FairLimit>,
+}
+
+#[derive(Debug)]
+struct Snapshot {
+    pins: BTreeMap<PartitionId, Pinned>,
+    /// All nodes that have a part of it. Not set until a pass has succeeded.
+    nodes: Option<Arc<[NodeId]>>,
+    used_at: Instant,
+    _slot: Reservation,
+}
+
+/// A pin, and the records that it refers to. It keeps neither the replica nor its files alive.
+#[derive(Debug, Clone)]
+pub(super) struct Pinned {
+    pub pin: Arc<Pin>,
+    pub replica: Weak<LocalReplica>,
+    pub keyspace: KeyspaceId,
+}
+
+/// A pin that is being read.
+#[derive(Debug)]
+pub(super) struct OpenPin {
+    pub partition: PartitionId,
+    pub pin: Arc<Pin>,
+    pub replica: Replica,
+    pub keyspace: Keyspace,
+}
+
+impl Snapshots {
+    /// All old records together may have `bytes`.
+    pub(super) fn new(bytes: usize) -> Snapshots {
+        Snapshots {
+            open: Mutex::default(),
+            slots: FairLimit::new(SNAPSHOTS_MAX),
+            memory: FairLimit::new(bytes),
+        }
+    }
+
+    pub(super) fn memory(&self) -> Arc<FairLimit> {
+        self.memory.clone()
+    }
+
+    pub fn count(&self) -> usize {
+        self.open.lock().len()
+    }
+
+    /// Ends the snapshots whose clients have gone.
+    pub fn close_idle(&self) {
+        let is_idle = |snapshot: &Snapshot| snapshot.used_at.elapsed() >= SNAPSHOT_IDLE_MAX;
+        let idle: Vec<_> = self.open.lock().extract_if(.., |_, snapshot| is_idle(snapshot)).collect();
+        // Freeing many records takes a while, so it happens without the lock.
+        drop(idle);
+    }
+
+    /// Adds the pin of a pass. It replaces that of an earlier pass.
+    pub(super) fn add(
+        &self,
+        user: Holder,
+        number: u64,
+        partition: PartitionId,
+        pinned: Pinned,
+    ) -> Result<()> {
+        self.close_idle();
+        let mut open = self.open.lock();
+        let snapshot = match open.entry((user, number)) {
+            std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
+            std::collections::btree_map::Entry::Vacant(entry) => {
+                let full = || Error::new(Reason::Overloaded, "too many snapshots are open; close some");
+                let slot = self.slots.reserve(user, 1).ok_or_else(full)?;
+                entry.insert(Snapshot {
+                    pins: BTreeMap::new(),
+                    nodes: None,
+                    used_at: Instant::now(),
+                    _slot: slot,
+                })
+            }
+        };
+        // An Open can arrive long after its pass has failed.
+        if snapshot.nodes.is_none() {
+            snapshot.pins.insert(partition, pinned);
+        }
+        Ok(())
+    }
+
+    /// Makes a snapshot readable with exactly the pins of its last pass. Returns false if one of them is gone.
+    pub fn keep(&self, user: Holder, KeepSnapshot { id, indexes }: KeepSnapshot) -> bool {
+        let mut open = self.open.lock();
+        let Some(snapshot) = open.get_mut(&(user, id.number)) else { return false };
+        snapshot.pins.retain(|partition, pinned| indexes.get(partition) == Some(&pinned.pin.index()));
+        let is_complete = snapshot.pins.len() == indexes.len();
+        snapshot.nodes = is_complete.then_some(id.nodes);
+        snapshot.used_at = Instant::now();
+        is_complete
+    }
+
+    pub fn close(&self, user: Holder, number: u64) {
+        let closed = self.open.lock().remove(&(user, number));
+        drop(closed);
+    }
+
+    fn pins(&self, user: Holder, id: &SnapshotId) -> Result<BTreeMap<PartitionId, Pinned>> {
+        let mut open = self.open.lock();
+        // With an id that lacks a node, a scan would miss keys.
+        let is_readable = |snapshot: &&mut Snapshot| {
+            snapshot.nodes.as_ref() == Some(&id.nodes) && snapshot.used_at.elapsed() < SNAPSHOT_IDLE_MAX
+        };
+        let snapshot = open.get_mut(&(user, id.number)).filter(is_readable).ok_or_else(unknown)?;
+        snapshot.used_at = Instant::now();
+        Ok(snapshot.pins.clone())
+    }
+}
+
+/// The result for a key: `None` if another node has its pin.
+pub(crate) type PinnedRecord = Option<Option<Record>>;
+
+impl Replicas {
+    /// Returns this node's part of a snapshot. Call [`Replicas::check_pin`] for each pin after reading it.
+    pub(super) fn open_pins(&self, id: &SnapshotId, call: &Call) -> Result<Vec<OpenPin>> {
+        let open = |(partition, Pinned { pin, replica, keyspace }): (PartitionId, Pinned)| {
+            let replica = replica.upgrade().ok_or_else(|| replaced(partition))?;
+            let current = replica.group.stale().ok().filter(|current| current.id() == keyspace);
+            let open =
+                OpenPin { partition, pin, replica, keyspace: current.ok_or_else(|| replaced(partition))? };
+            self.check_pin(&open).map(|()| open)
+        };
+        self.snapshots.pins(call.user.client(), id)?.into_iter().map(open).collect()
+    }
+
+    /// Checks that a pin still has all old records, and that its replica has all others.
+    pub(super) fn check_pin(&self, OpenPin { partition, pin, replica, .. }: &OpenPin) -> Result<()> {
+        let is_in_service = self.replica(*partition).is_some_and(|current| Arc::ptr_eq(&current, replica));
+        match pin.ending() {
+            None if is_in_service && replica.is_intact() => Ok(()),
+            None | Some(Ending::Replaced) => Err(replaced(*partition)),
+            Some(Ending::Memory) => Err(expired(
+                "too many of its records have been overwritten; read it sooner, choose fewer keys, or raise the setting memory",
+            )),
+        }
+    }
+
+    /// Reads keys from this node's part of a snapshot. Stops when the records fill a message.
+    pub(crate) async fn read_pinned(
+        &self,
+        id: &SnapshotId,
+        keys: Vec<Bytes>,
+        call: &Call,
+    ) -> Result<Vec<PinnedRecord>> {
+        let pins: Arc<[OpenPin]> = self.open_pins(id, call)?.into();
+        if let Some(key) =
+            keys.iter().find(|key| pins.first().is_some_and(|open| !open.pin.scope().contains(key)))
+        {
+            return invalid(format!(
+                "the snapshot does not contain the key {}; open one that does",
+                quoted(key)
+            ));
+        }
+        let permit = self.work.wait_for_turn(Kind::Get, costs::LARGE_READ, call).await?;
+        let read = {
+            let pins = pins.clone();
+            let reserve = call.reserver();
+            move || read_keys(&pins, &keys, reserve)
+        };
+        let found = call.waits.during(Wait::Disk, permit.run(read)).await?;
+        pins.iter().try_for_each(|open| self.check_pin(open))?;
+        found.map_err(|(partition, error)| self.read_error(partition, &error))?
+    }
+}
+
+fn replaced(partition: PartitionId) -> Error {
+    expired(&format!("its replica of partition {partition} has been moved or replaced"))
+}
+
+/// Reads records until they fill a message, or until `reserve` fails. The inner result is an error if it fails for the first one.
+fn read_keys(
+    pins: &[OpenPin],
+    keys: &[Bytes],
+    reserve: impl Fn(usize) -> Result<()>,
+) -> std::result::Result<Result<Vec<PinnedRecord>>, (PartitionId, crate::kv::StateError)> {
+    let mut results = Vec::with_capacity(keys.len());
+    let mut bytes = 0;
+    for key in keys {
+        let read = |OpenPin { partition, pin, keyspace, .. }: &OpenPin| {
+            let record = keyspace.view().map_err(Into::into).and_then(|view| pin.get(&view, key));
+            record.map_err(|error| (*partition, error))
+        };
+        let found = pins.iter().find(|open| open.pin.holds(key)).map(read).transpose()?;
+        if let Some(Some(record)) = &found {
+            bytes += key.len() + record.value.len();
+            match reserve(record.value.len()) {
+                Err(error) if results.is_empty() => return Ok(Err(error)),
+                Err(_) => break,
+                Ok(()) => {}
+            }
+        }
+        results.push(found);
+        if bytes >= MESSAGE_BYTES_MAX {
+            break;
+        }
+    }
+    Ok(Ok(results))
+}

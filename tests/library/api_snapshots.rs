@@ -1,0 +1,103 @@
+//! Tests snapshots with the client library and a real node.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use rushkv::storage::Kind;
+use rushkv_client::error::Reason;
+use rushkv_client::{Client, Keys, Record, ScanOptions, Snapshot, Write};
+use rushkv_protocol::limits::VALUE_BYTES_MAX;
+use rushkv_protocol::random::Random;
+use rushkv_testkit::in_process::ENGINES;
+
+use crate::api_txn::start;
+
+async fn scan(snapshot: &Snapshot, options: ScanOptions) -> Vec<(Bytes, Bytes)> {
+    snapshot.scan(options).map_ok(|record| (record.key, record.value)).try_collect().await.unwrap()
+}
+
+/// Puts or deletes random keys, in the store and in its model.
+async fn change(client: &Client, model: &mut BTreeMap<Bytes, Bytes>, rng: &mut Random) {
+    let mut draw = || {
+        let key = Bytes::from(format!("k/{:02}", rng.below(60)));
+        let value = Bytes::from(rng.below(1000).to_string());
+        if rng.below(3) == 0 {
+            model.remove(&key);
+            return Write::delete(key);
+        }
+        model.insert(key.clone(), value.clone());
+        Write::put(key, value)
+    };
+    let writes = Vec::from_iter((0..40).map(|_| draw()));
+    assert!(client.batch_write(&writes).await.unwrap().iter().all(Result::is_ok));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_snapshot_keeps_the_records_of_its_instant() {
+    for engine in ENGINES {
+        let (_dir, node, client) = start(engine).await;
+        let mut rng = Random::new(1);
+        let mut model = BTreeMap::new();
+        let mut snapshots = Vec::new();
+        for _ in 0..4 {
+            snapshots.push((client.snapshot([Keys::prefix("k/")]).await.unwrap(), model.clone()));
+            change(&client, &mut model, &mut rng).await;
+        }
+        for (snapshot, model) in snapshots {
+            assert_eq!(scan(&snapshot, ScanOptions::prefix("k/")).await, Vec::from_iter(model.clone()));
+            let middle =
+                ScanOptions { start: "k/15".into(), end: "k/45".into(), reverse: true, ..ScanOptions::all() };
+            let expected = model
+                .clone()
+                .into_iter()
+                .rev()
+                .filter(|(key, _)| (middle.start.clone()..middle.end.clone()).contains(key));
+            assert_eq!(scan(&snapshot, middle.clone().limit(9)).await, Vec::from_iter(expected.take(9)));
+
+            let keys = Vec::from_iter((0..60).map(|number| Bytes::from(format!("k/{number:02}"))));
+            let value = |record: Option<Record>| record.map(|record| record.value);
+            let values = snapshot.get_many(keys.clone()).await.unwrap().into_iter().map(value);
+            assert!(values.eq(keys.iter().map(|key| model.get(key).cloned())));
+        }
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_refuses_other_keys_and_ends_when_it_is_closed() {
+    let (_dir, node, client) = start(Kind::Fjall).await;
+    let snapshot = client.snapshot([Keys::one("a"), Keys::prefix("{b}/")]).await.unwrap();
+    assert_eq!(snapshot.get_many(["a", "{b}/1"]).await.unwrap(), [None, None]);
+    assert_eq!(snapshot.get("ab").await.unwrap_err().reason, Reason::InvalidArgument);
+    let wider = snapshot.scan(ScanOptions::prefix("{b}")).try_next().await;
+    assert_eq!(wider.unwrap_err().reason, Reason::InvalidArgument);
+
+    let other = client.snapshot_with_id(snapshot.into_id()).unwrap();
+    assert_eq!(other.get("a").await.unwrap(), None);
+    other.close().await;
+    assert_eq!(other.get("a").await.unwrap_err().reason, Reason::SnapshotExpired);
+    let made_up = client.snapshot_with_id("x").unwrap();
+    assert_eq!(made_up.get("a").await.unwrap_err().reason, Reason::InvalidArgument);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_ends_when_its_old_records_fill_the_memory_of_its_user() {
+    let (_dir, node, client) = start(Kind::Fjall).await;
+    client.put("large/0", vec![7; VALUE_BYTES_MAX]).await.unwrap();
+    client.put("small", "old").await.unwrap();
+    let small = client.snapshot([Keys::one("small")]).await.unwrap();
+    // Each of them keeps a copy.
+    let mut large = Vec::new();
+    for _ in 0..40 {
+        large.push(client.snapshot([Keys::prefix("large/")]).await.unwrap());
+    }
+    client.put("small", "new").await.unwrap();
+    client.put("large/0", "new").await.unwrap();
+    assert_eq!(large[0].get("large/0").await.unwrap().unwrap().value.len(), VALUE_BYTES_MAX);
+    let error = large[39].scan(ScanOptions::prefix("large/")).try_next().await.unwrap_err();
+    assert!(error.reason == Reason::SnapshotExpired && error.message.contains("overwritten"), "{error}");
+    assert_eq!(small.get("small").await.unwrap().unwrap().value, "old");
+    node.stop().await;
+}
