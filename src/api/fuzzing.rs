@@ -116,7 +116,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         operation(Operation::Touch(touch)),
         operation(Operation::Add(add)),
     ];
-    let whole = Range { start: Some(key.clone()), end: None, reverse: false };
+    let whole = Range { start: Some(key.clone()), ..Range::default() };
     let scan = v1::ScanRequest { start: key.clone(), page_token: whole.token(&key), ..Default::default() };
     let prefix = v1::ScanRequest { prefix: key.clone(), limit: 3, reverse: true, ..Default::default() };
     let with = |kind: u8, message: Vec<u8>| [vec![kind], message].concat();

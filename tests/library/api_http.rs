@@ -160,6 +160,7 @@ async fn all_routes_work_as_described() {
         api.call(200, &get_deleted, "").await;
         api.call(200, &format!("DELETE /v1/snapshot?snapshot={snapshot}"), "").await;
         api.call(410, &get_deleted, "").await;
+        api.call(400, "GET /v1/kv?prefix=%7Bt%7D&snapshot=", "").await;
         let mut watch =
             api.http.events(&format!("GET /v1/watch?prefix=%7Bt%7D\nLast-Event-ID: {}", watch.last_id)).await;
         let missed = watch.next().await;

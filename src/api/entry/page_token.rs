@@ -1,8 +1,8 @@
 //! Scan ranges, and the page tokens that resume a scan.
 //!
-//! Clients treat tokens as opaque. A token consists of a version (1 byte), a hash of the range and its direction (8
-//! bytes, little-endian), and the last key that was sent (the remaining bytes). The server rejects a token if it has
-//! another version, belongs to another range or direction, or contains a key outside the range.
+//! Clients treat tokens as opaque. A token consists of a version (1 byte), a hash of the range, its direction and its
+//! snapshot (8 bytes, little-endian), and the last key that was sent (the remaining bytes). The server rejects a token if it has
+//! another version, belongs to another scan, or contains a key outside the range.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
@@ -14,11 +14,13 @@ use crate::limits::KEY_BYTES_MAX;
 const TOKEN_VERSION: u8 = 1;
 
 /// The range of a scan: `start` is inclusive, `end` is exclusive, `None` means unbounded.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::api) struct Range {
     pub start: Option<Bytes>,
     pub end: Option<Bytes>,
     pub reverse: bool,
+    /// The id of the snapshot, or empty. A page without it would have newer records.
+    pub snapshot: String,
 }
 
 impl Range {
@@ -64,7 +66,7 @@ impl Range {
             Err(Error::new(
                 Reason::InvalidArgument,
                 format!(
-                    "page_token {why}; pass the token unchanged, with the range and direction of its scan"
+                    "page_token {why}; pass the token unchanged, with the range, direction and snapshot of its scan"
                 ),
             ))
         };
@@ -90,6 +92,7 @@ impl Range {
             fields.put_u8(u8::from(bound.is_some()));
             fields.write_bytes(bound.as_deref().unwrap_or_default());
         }
+        fields.put_slice(self.snapshot.as_bytes());
         xxh3_64(&fields)
     }
 }
@@ -111,7 +114,7 @@ mod tests {
 
     fn range(start: &'static [u8], end: &'static [u8], reverse: bool) -> Range {
         let bound = |bytes: &'static [u8]| (!bytes.is_empty()).then(|| Bytes::from_static(bytes));
-        Range { start: bound(start), end: bound(end), reverse }
+        Range { start: bound(start), end: bound(end), reverse, ..Range::default() }
     }
 
     #[test]
@@ -136,6 +139,10 @@ mod tests {
             ("one byte", good.slice(..1)),
             ("other range", range(b"b", b"n", false).token(&Bytes::from_static(b"c"))),
             ("other direction", backwards.token(&Bytes::from_static(b"c"))),
+            (
+                "of a snapshot",
+                Range { snapshot: "1".into(), ..ours.clone() }.token(&Bytes::from_static(b"c")),
+            ),
             ("after the end", outside),
             ("before the start", below),
             ("no key", empty),
@@ -159,7 +166,7 @@ mod tests {
             prefix in prop::collection::vec(prop::sample::select(vec![0u8, 1, 0x7F, 0xFE, 0xFF]), 1..4),
             key in prop::collection::vec(prop::sample::select(vec![0u8, 1, 0x7F, 0xFE, 0xFF]), 0..6),
         ) {
-            let range = Range { end: prefix_end(&prefix), start: Some(prefix.clone().into()), reverse: false };
+            let range = Range { end: prefix_end(&prefix), start: Some(prefix.clone().into()), ..Range::default() };
             prop_assert_eq!(range.contains(&key.clone().into()), key.starts_with(&prefix));
         }
 
@@ -170,7 +177,7 @@ mod tests {
             reverse in any::<bool>(),
         ) {
             let keys: Vec<Bytes> = keys.into_iter().map(Bytes::from).collect();
-            let whole = Range { start: None, end: None, reverse };
+            let whole = Range { reverse, ..Range::default() };
             let at = at.index(keys.len());
             let rest = whole.resume(&whole.token(&keys[at])).unwrap();
             for (index, key) in keys.iter().enumerate() {

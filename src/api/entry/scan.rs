@@ -105,7 +105,7 @@ pub(in crate::api) fn range(request: &v1::ScanRequest, caller: &Caller) -> Resul
         false => return Err(invalid("a scan takes either a prefix, or start and end, but not both")),
     };
     caller.check_range(Action::Read, start.as_deref(), end.as_deref())?;
-    Ok(Range { start, end, reverse: request.reverse })
+    Ok(Range { start, end, reverse: request.reverse, snapshot: request.snapshot.clone() })
 }
 
 /// Returns the partitions that a scan omits.
