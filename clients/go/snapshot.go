@@ -13,7 +13,7 @@ import (
 // Snapshot keeps some keys readable as they were at one instant. Any number of goroutines can use it.
 //
 // A read never returns newer data. It fails with [ErrSnapshotExpired] if the snapshot was closed or not read for 30 seconds, if
-// too many of its records were overwritten, or if one of its nodes has restarted or lost a replica. It fails with
+// too many of its records were overwritten, or if one of its nodes has stopped or lost a replica. It fails with
 // [ErrInvalidArgument] if the snapshot does not contain the keys.
 type Snapshot struct {
 	client *Client

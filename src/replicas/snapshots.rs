@@ -14,7 +14,7 @@ use crate::budget::work::Kind;
 use crate::error::{Error, Reason, Result, invalid};
 use crate::fair_limit::{FairLimit, Holder, Reservation};
 use crate::kv::Record;
-use crate::kv::txn::snapshot::{Ending, Pin};
+use crate::kv::txn::snapshot::{Ending, Pin, Scope};
 use crate::limits::{MESSAGE_BYTES_MAX, SNAPSHOT_IDLE_MAX, SNAPSHOTS_MAX};
 use crate::raft::{Keyspace, KeyspaceId};
 use crate::request::{KeepSnapshot, SnapshotId};
@@ -43,11 +43,13 @@ pub(crate) struct Snapshots {
 
 #[derive(Debug)]
 struct Snapshot {
+    scope: Scope,
     pins: BTreeMap<PartitionId, Pinned>,
     /// All nodes that have a part of it. Not set until a pass has succeeded.
     nodes: Option<Arc<[NodeId]>>,
     used_at: Instant,
     _slot: Reservation,
+    _memory: Reservation,
 }
 
 /// A pin, and the records that it refers to. It keeps neither the replica nor its files alive.
@@ -68,7 +70,7 @@ pub(super) struct OpenPin {
 }
 
 impl Snapshots {
-    /// All old records together may have `bytes`.
+    /// All scopes and old records together may have `bytes`.
     pub(super) fn new(bytes: usize) -> Snapshots {
         Snapshots {
             open: Mutex::default(),
@@ -93,34 +95,32 @@ impl Snapshots {
         drop(idle);
     }
 
-    /// Adds the pin of a pass. It replaces that of an earlier pass.
-    pub(super) fn add(
-        &self,
-        user: Holder,
-        number: u64,
-        partition: PartitionId,
-        pinned: Pinned,
-    ) -> Result<()> {
+    /// Reserves room for a snapshot, unless it has some. Returns the copy of its scope that all its pins share.
+    pub(super) fn begin(&self, user: Holder, number: u64, scope: &Scope) -> Result<Scope> {
         self.close_idle();
         let mut open = self.open.lock();
-        let snapshot = match open.entry((user, number)) {
-            std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
-            std::collections::btree_map::Entry::Vacant(entry) => {
-                let full = || Error::new(Reason::Overloaded, "too many snapshots are open; close some");
-                let slot = self.slots.reserve(user, 1).ok_or_else(full)?;
-                entry.insert(Snapshot {
-                    pins: BTreeMap::new(),
-                    nodes: None,
-                    used_at: Instant::now(),
-                    _slot: slot,
-                })
-            }
+        if let Some(snapshot) = open.get(&(user, number)) {
+            return Ok(snapshot.scope.clone());
+        }
+        let full = || Error::new(Reason::Overloaded, "too many snapshots are open; close some");
+        let snapshot = Snapshot {
+            _slot: self.slots.reserve(user, 1).ok_or_else(full)?,
+            _memory: self.memory.reserve(user, scope.bytes()).ok_or_else(full)?,
+            scope: scope.detached(),
+            pins: BTreeMap::new(),
+            nodes: None,
+            used_at: Instant::now(),
         };
+        Ok(open.entry((user, number)).or_insert(snapshot).scope.clone())
+    }
+
+    /// Adds the pin of a pass. It replaces that of an earlier pass.
+    pub(super) fn add(&self, user: Holder, number: u64, partition: PartitionId, pinned: Pinned) {
+        let mut open = self.open.lock();
         // An Open can arrive long after its pass has failed.
-        if snapshot.nodes.is_none() {
+        if let Some(snapshot) = open.get_mut(&(user, number)).filter(|snapshot| snapshot.nodes.is_none()) {
             snapshot.pins.insert(partition, pinned);
         }
-        Ok(())
     }
 
     /// Makes a snapshot readable with exactly the pins of its last pass. Returns false if one of them is gone.
@@ -239,4 +239,23 @@ fn read_keys(
         }
     }
     Ok(Ok(results))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::Keys;
+
+    #[test]
+    fn a_scope_is_copied_and_counted_once() {
+        let request = Bytes::from(vec![1; 1000]);
+        let scope = Scope::new(vec![Keys { start: request.slice(..500), end: Bytes::new() }]);
+        let snapshots = Snapshots::new(2 * scope.bytes());
+        let first = snapshots.begin(Some(1), 1, &scope).unwrap();
+        let again = snapshots.begin(Some(1), 1, &scope.detached()).unwrap();
+        assert!(std::ptr::eq(first.ranges(), again.ranges()));
+        assert_eq!(snapshots.begin(Some(1), 2, &scope).unwrap_err().reason, Reason::Overloaded);
+        drop(scope);
+        assert!(request.is_unique());
+    }
 }

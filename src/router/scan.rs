@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::leaders::Leaders;
-use super::snapshots::target_of;
+use super::snapshots::{error_of_pins, target_of};
 use super::{Target, is_worth_repeating, with_cause};
 use crate::budget::Call;
 use crate::budget::work::{Kind, WorkBudget};
@@ -165,6 +165,9 @@ impl Scans {
         let read = self.scan_at(part.leader, &part.partitions, &query, call);
         let page = match part.leader {
             Target::Local => read.await,
+            Target::Remote(node) if query.snapshot.is_some() => {
+                read.await.map_err(|error| error_of_pins(&self.peers, node, error))
+            }
             Target::Remote(node) => {
                 let groups = part.partitions.keys().copied().map(PartitionId::group);
                 tokio::select! {

@@ -13,7 +13,7 @@ use super::leaders::Leaders;
 use super::txn::{Part, Transactions, mismatched};
 use super::{PAUSE, Target, is_worth_repeating, with_cause};
 use crate::budget::Call;
-use crate::error::{Reason, Result};
+use crate::error::{Error, Reason, Result};
 use crate::kv::Record;
 use crate::kv::txn::snapshot::{Content, Reading, Scope};
 use crate::peer::{PeerRequest, Peers};
@@ -68,7 +68,7 @@ impl Snapshots {
         }
     }
 
-    fn is_worth_repeating(&self, error: &crate::error::Error, call: &Call) -> bool {
+    fn is_worth_repeating(&self, error: &Error, call: &Call) -> bool {
         (is_worth_repeating(error) || error.reason == Reason::Moved)
             && Instant::now() + PAUSE < call.deadline
             && !self.leaders.is_closed()
@@ -158,7 +158,8 @@ impl Snapshots {
             return self.replicas.read_pinned(id, keys.to_vec(), call).await;
         };
         let request = PeerRequest::GetPinned { id: id.clone(), keys: keys.to_vec() };
-        let found: Vec<PinnedRecord> = self.peers.call(node, &request, call).await?;
+        let found = self.peers.call::<Vec<PinnedRecord>>(node, &request, call).await;
+        let found = found.map_err(|error| error_of_pins(&self.peers, node, error))?;
         call.reserve(found.iter().flatten().flatten().map(|record| record.value.len()).sum())?;
         Ok(found)
     }
@@ -171,6 +172,14 @@ pub(super) fn target_of(view: &ClusterView, node: NodeId) -> Result<Target> {
     }
     let is_local = view.local_member().is_some_and(|member| member.number() == node);
     Ok(if is_local { Target::Local } else { Target::Remote(node) })
+}
+
+/// Converts the error of a node that has pins. If it is gone, so are they, and the client should open a new snapshot at once.
+pub(super) fn error_of_pins(peers: &Peers, node: NodeId, error: Error) -> Error {
+    match error.reason == Reason::ShuttingDown || is_worth_repeating(&error) && !peers.is_connected(node) {
+        true => expired("one of its nodes has stopped, or can't be reached"),
+        false => error,
+    }
 }
 
 /// Combines the results of all nodes, up to the first key that its node has not read.

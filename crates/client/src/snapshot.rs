@@ -92,7 +92,7 @@ impl Client {
 /// Each read can fail with these errors, and never returns newer data instead:
 ///
 /// - [`SnapshotExpired`](Reason::SnapshotExpired): the snapshot was closed or not read for 30 s, too many of its records were
-///   overwritten, or one of its nodes has restarted or lost a replica.
+///   overwritten, or one of its nodes has stopped or lost a replica.
 /// - [`InvalidArgument`](Reason::InvalidArgument): the snapshot does not contain the keys.
 #[derive(Debug, Clone)]
 pub struct Snapshot(Arc<Handle>);

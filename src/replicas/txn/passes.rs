@@ -51,14 +51,14 @@ impl Participant<'_> {
             }
             Reading::Pin(number) => {
                 let pending = replica.pending.clone();
-                let scope = open.scope.clone();
-                let memory = replicas.snapshots.memory();
                 let user = call.user.client();
+                let scope = replicas.snapshots.begin(user, *number, &open.scope)?;
+                let memory = replicas.snapshots.memory();
                 let add_pin =
                     move |standing: &Standing| pending.pins.add(scope, standing.clone(), memory, user);
                 let (sight, pin) = self.look(&replica, &open, add_pin).await?;
                 let pinned = Pinned { pin, replica: Arc::downgrade(&replica), keyspace: keyspace.id() };
-                replicas.snapshots.add(user, *number, partition, pinned)?;
+                replicas.snapshots.add(user, *number, partition, pinned);
                 Ok(describe(&sight)(Content::Pinned(replica.group.key().replica.node())))
             }
             Reading::State => {
@@ -174,7 +174,7 @@ impl Participant<'_> {
         if !standing.is_unchanged(&replica.feed, &validity) {
             return Ok(false);
         }
-        if standing.time <= validity.seen.alive_until || replica.totals.expiring_keys() == 0 {
+        if standing.time <= validity.seen.alive_until || !standing.has_expiring_keys {
             return Ok(true);
         }
         let has_expiry = move |view: &_| standing.has_expiry(view, &validity);

@@ -45,6 +45,20 @@ pub(in crate::router) struct Passed {
     _memory: Call,
 }
 
+/// A hold, as its reader knows it.
+#[derive(Debug, Clone, Copy)]
+struct Holding {
+    number: u64,
+    end: Instant,
+}
+
+impl Holding {
+    /// An Open can be sent long after its pass has begun, and its hold must still end with the window.
+    fn remaining(self) -> Hold {
+        Hold { number: self.number, limit_ms: millis(self.end.saturating_duration_since(Instant::now())) }
+    }
+}
+
 /// One read at an instant, through all its passes.
 struct Reader<'a> {
     transactions: &'a Transactions,
@@ -105,7 +119,7 @@ impl Reader<'_> {
         let end = started + limit;
         let mut result = Ok(None);
         while matches!(result, Ok(None)) && Instant::now() < end {
-            result = self.pass(Some(Hold { number, limit_ms: millis(end - Instant::now()) })).await;
+            result = self.pass(Some(Holding { number, end })).await;
         }
         self.transactions.metrics.hold_seconds.observe(limit.min(started.elapsed()).as_secs_f64());
         if Instant::now() < end {
@@ -117,7 +131,7 @@ impl Reader<'_> {
     }
 
     /// Returns `None` if something has changed between the rounds.
-    async fn pass(&mut self, hold: Option<Hold>) -> Result<Option<Passed>> {
+    async fn pass(&mut self, hold: Option<Holding>) -> Result<Option<Passed>> {
         let memory = self.call.collecting();
         // A view that is confirmed after all others were opened needs no Validate: its own instant is the one between the rounds. With two
         // parts, that saves half of the messages. The second one is the home of a transaction, and so is on this node.
@@ -150,7 +164,7 @@ impl Reader<'_> {
 
     /// Returns whether the first round is enough. A condition is about one tag, so its Open has read it like a get, unless it has skipped the
     /// wait for locks because of a hold.
-    fn is_final(&self, opened: &[Opened], hold: Option<Hold>) -> bool {
+    fn is_final(&self, opened: &[Opened], hold: Option<Holding>) -> bool {
         let has_failed = |opened: &Opened| matches!(&opened.content, Content::Report(report) if report.has_failed_condition());
         matches!(opened, [only] if only.writers.is_empty())
             || self.ends_at_failure && hold.is_none() && opened.iter().any(has_failed)
@@ -162,8 +176,9 @@ impl Reader<'_> {
     }
 
     /// Opens the part at an index. `memory` keeps the room for its contents.
-    async fn open(&self, at: usize, hold: Option<Hold>, confirms: bool, memory: &Call) -> Result<Opened> {
+    async fn open(&self, at: usize, hold: Option<Holding>, confirms: bool, memory: &Call) -> Result<Opened> {
         let Part { partition, generation, scope, reading } = self.parts[at].clone();
+        let hold = hold.map(Holding::remaining);
         let open = Open { scope, generation, reading, confirms, hold, ended: self.ended[at].clone() };
         match self.step(partition, Step::Open(Box::new(open))).await? {
             Answer::Opened(opened) => memory.reserve(opened.bytes()).map(|()| *opened),
@@ -171,7 +186,7 @@ impl Reader<'_> {
         }
     }
 
-    async fn open_all(&self, hold: Option<Hold>, memory: &Call) -> Result<Vec<Opened>> {
+    async fn open_all(&self, hold: Option<Holding>, memory: &Call) -> Result<Vec<Opened>> {
         let open = |at: usize| async move {
             // Under a hold, the confirmation gives the writes in flight time to end.
             let confirms = hold.is_some() || self.may_be_final(at);

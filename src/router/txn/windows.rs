@@ -8,10 +8,10 @@ use std::time::Duration;
 use crate::kv::txn::snapshot::HOLD_MAX;
 
 /// The limits are this, and each fourfold of it up to [`HOLD_MAX`].
-const HOLD_MIN: Duration = Duration::from_millis(16);
+const HOLD_MIN: Duration = Duration::from_millis(10);
 
-/// A reader of only some keys gets a longer hold only if the cluster is slow, and not because its own reads are.
-const NARROW_HOLD_MAX: Duration = Duration::from_millis(256);
+/// A reader of only some keys gets a longer hold only if the Validates are slow, and not because its own reads are.
+const NARROW_HOLD_MAX: Duration = Duration::from_millis(160);
 
 /// A hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,17 +66,17 @@ mod tests {
 
     #[test]
     fn holds_grow_while_they_are_too_short() {
-        assert_eq!(limits(NEED), [16, 64, 256, 256, 256]);
-        assert_eq!(limits(Need { is_everything: true, ..NEED }), [16, 64, 256, 1024, 1024]);
-        assert_eq!(limits(Need { round: 10 * MS, ..NEED }), [64, 256, 256, 256, 256]);
-        assert_eq!(limits(Need { round: 5000 * MS, ..NEED }), [1024; 5]);
+        assert_eq!(limits(NEED), [10, 40, 160, 160, 160]);
+        assert_eq!(limits(Need { is_everything: true, ..NEED }), [10, 40, 160, 640, 640]);
+        assert_eq!(limits(Need { round: 10 * MS, ..NEED }), [40, 160, 160, 160, 160]);
+        assert_eq!(limits(Need { round: 5000 * MS, ..NEED }), [640; 5]);
     }
 
     #[test]
     fn a_window_starts_at_a_multiple_of_its_period_and_ends_before_the_deadline() {
-        let slow = |time_left| next(Need { round: 50 * MS, time_left, ..NEED }, 1025);
-        assert_eq!(slow(2000 * MS), Some(Window { wait: 1023 * MS, limit: 256 * MS }));
-        assert_eq!(slow(1000 * MS), Some(Window { wait: 255 * MS, limit: 64 * MS }));
-        assert_eq!(slow(50 * MS), None);
+        let slow = |time_left| next(Need { round: 30 * MS, time_left, ..NEED }, 641);
+        assert_eq!(slow(2000 * MS), Some(Window { wait: 639 * MS, limit: 160 * MS }));
+        assert_eq!(slow(700 * MS), Some(Window { wait: 159 * MS, limit: 40 * MS }));
+        assert_eq!(slow(40 * MS), None);
     }
 }

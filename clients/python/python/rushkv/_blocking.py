@@ -467,7 +467,7 @@ class Snapshot(BaseSnapshot):
 
     Reading it never returns newer data, but can raise:
         SnapshotExpired: It was closed or not read for 30 seconds, too many of its records were overwritten, or one of its nodes has
-            restarted or lost a replica.
+            stopped or lost a replica.
         InvalidArgument: It does not contain the keys.
     """
 

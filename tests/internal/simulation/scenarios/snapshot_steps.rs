@@ -13,7 +13,7 @@ use super::transaction_steps::{
 use super::transactions::{PAIR, read_pair};
 use super::{healing, watch};
 use crate::kv::txn::is_locked_error;
-use crate::kv::txn::snapshot::{Hold, Open, Reading, Scope, Seen, Validity};
+use crate::kv::txn::snapshot::{HOLD_MAX, Hold, Open, Reading, Scope, Seen, Validity};
 use crate::kv::txn::steps::{Answer, Prepare, Step};
 use crate::kv::{Keys, Txn, Write};
 use crate::simulation::sim;
@@ -25,7 +25,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// It has the tag of [`KEY`], but is not in the scope.
 const NEIGHBOR: &str = "other/{b}";
 
-const HOLD: Hold = Hold { number: 1, limit_ms: 1000 };
+const HOLD: Hold = Hold { number: 1, limit_ms: u32::MAX };
 
 pub async fn step_by_step() {
     watch::start_calm().await;
@@ -109,7 +109,7 @@ async fn a_view_is_valid_only_if_its_keys_are_unchanged() {
 async fn a_view_is_invalid_after_an_expiry() {
     put_with_ttl(SECOND / 4).await;
     let validity = open(Some(HOLD)).await;
-    sleep(SECOND / 2).await;
+    sleep(SECOND / 3).await;
     write(Write::put(NEIGHBOR, "1")).await;
     assert!(!is_valid(&validity).await, "a record has expired, but has not been removed yet");
     send(Step::Release(HOLD.number)).await;
@@ -147,7 +147,7 @@ async fn a_hold_delays_all_but_the_end_of_an_intent() {
     };
     let started = Instant::now();
     run(writing_key().then(Write::put(PAIR[1], "1"))).await;
-    assert!(started.elapsed() >= SECOND * 3 / 4, "a hold has admitted a Decide");
+    assert!(started.elapsed() >= HOLD_MAX, "a hold has admitted a Decide");
 }
 
 async fn only_tests_and_reads_pass_a_shared_lock() {

@@ -27,9 +27,10 @@ async fn start() {
     healing::await_healthy().await;
 }
 
-/// Makes a call on any node. No fault occurs, so the node responds.
+/// Makes a call on any node that is running. No fault occurs meanwhile, so the node responds.
 async fn on_any<T: 'static>(rng: &Rng, call: impl AsyncFnOnce(Process) -> T + 'static) -> T {
-    sim().run_on(*rng.pick(&sim().members()), call).await.unwrap()
+    let running = Vec::from_iter(sim().members().into_iter().filter(|node| sim().process(*node).is_some()));
+    sim().run_on(*rng.pick(&running), call).await.unwrap()
 }
 
 fn call() -> crate::budget::Call {
@@ -109,7 +110,7 @@ pub async fn under_constant_writes(seed: u64) {
     }
 }
 
-/// A snapshot outlasts an election, but neither a long pause nor the restart of its nodes.
+/// A snapshot outlasts an election, but neither a long pause nor the end of its nodes.
 pub async fn endings(seed: u64) {
     start().await;
     let rng = &Rng::new(seed, "snapshots");
@@ -143,6 +144,7 @@ pub async fn endings(seed: u64) {
 
     let id = open(rng, Keys::prefix("~")).await.unwrap();
     sim().crash(id.nodes[0], false);
+    expect_end(id.clone()).await;
     sim().start(id.nodes[0]);
     healing::await_healthy().await;
     expect_end(id).await;

@@ -366,6 +366,11 @@ impl Standstill {
 }
 
 impl Frozen {
+    /// Returns the memory that this needs, in bytes. The nodes of the tree are at least half full.
+    pub(super) fn bytes(&self) -> usize {
+        2 * self.0.len() * size_of::<(u64, Standstill)>()
+    }
+
     /// `locks` must be in the order of the log.
     fn of<'a>(locks: impl Iterator<Item = &'a Lock>) -> Frozen {
         let mut tags = BTreeMap::new();

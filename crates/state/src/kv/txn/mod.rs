@@ -101,7 +101,7 @@ impl Gate for Pending {
             return vec![Admission::Wait; queue.len()];
         }
         let holds = self.holds.current(now);
-        let is_held = |needs: &_, since| holds.iter().any(|hold| hold.delays(needs, since));
+        let is_held = |needs: &_, since| snapshot::delays(&holds, needs, since);
         scheduler::decide(queue, |needs| self.locks.blocker(needs), is_held, now)
     }
 

@@ -1,5 +1,6 @@
 //! Delays the writes to a scope for a moment, so that a pass can succeed. Holds exist only in the memory of a leader.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -7,14 +8,14 @@ use std::time::Duration;
 use borsh::{BorshDeserialize, BorshSerialize};
 use parking_lot::Mutex;
 use rushkv_base::fair_limit::{FairLimit, Holder, Reservation};
-use rushkv_raft::Needs;
+use rushkv_raft::{Footprint, Needs};
 use tokio::time::Instant;
 
 use super::Scope;
 use crate::kv::txn::slices::spans;
 
-/// The longest hold. It is shorter than the time for which calls wait for a lock, and steps for a response.
-pub const HOLD_MAX: Duration = Duration::from_millis(1024);
+/// The longest hold. The renewal of a client's lock of 3 s has one second, which must also be enough for its commit.
+pub const HOLD_MAX: Duration = Duration::from_millis(640);
 
 /// The size of a partition's holds. That is 128 small ones, each of which the gate compares with each proposal.
 const BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -88,21 +89,18 @@ impl Holds {
     }
 }
 
-impl Placed {
-    /// Returns whether this hold delays a proposal that has been held `since` then. It never delays the end of an intent, for
-    /// which its reader may be waiting.
-    pub fn delays(&self, needs: &Needs, since: Instant) -> bool {
-        let Some(footprint) = needs.footprint().filter(|_| self.at <= since) else { return false };
+/// Returns whether one of the holds delays a proposal that has been held `since` then. None delays the end of an intent, for
+/// which its reader may be waiting.
+pub(in crate::kv::txn) fn delays(holds: &[Arc<Placed>], needs: &Needs, since: Instant) -> bool {
+    let Some(Footprint { written, .. }) = needs.footprint() else { return false };
+    // Validate knows only the spans of an intent.
+    let spans = LazyCell::new(|| spans(written.iter()));
+    holds.iter().filter(|hold| hold.at <= since).map(|hold| &hold.scope).any(|scope| match needs {
         // Any entry can advance the time, and so make a record expire. Only readers of all keys may prevent that.
-        if self.scope.is_everything() {
-            return true;
-        }
-        match needs {
-            // Validate knows only the spans of an intent.
-            Needs::Lock(_) => spans(footprint.written.iter()).values().any(|span| self.scope.overlaps(span)),
-            _ => footprint.written.iter().any(|key| self.scope.contains(key)),
-        }
-    }
+        _ if scope.is_everything() => true,
+        Needs::Lock(_) => spans.values().any(|span| scope.overlaps(span)),
+        _ => written.iter().any(|key| scope.contains(key)),
+    })
 }
 
 #[cfg(test)]
@@ -113,7 +111,7 @@ mod tests {
 
     fn delays(holds: &Holds, needs: &Needs) -> bool {
         let now = Instant::now();
-        holds.current(now).iter().any(|hold| hold.delays(needs, now))
+        super::delays(&holds.current(now), needs, now)
     }
 
     #[tokio::test(start_paused = true)]

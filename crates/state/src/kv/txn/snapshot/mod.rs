@@ -32,6 +32,7 @@ use super::{AttemptId, Frozen, Report};
 use crate::kv::expiry::{index_key, split_index_key};
 use crate::kv::feed::{Detail, Read, Ring, Stop};
 use crate::kv::{Assignment, StateError, Totals, Txn};
+pub(super) use holds::delays;
 pub use holds::{HOLD_MAX, Hold, Holds};
 pub use pins::{Ending, Pin, Pins};
 pub use scope::Scope;
@@ -121,6 +122,7 @@ pub struct Standing {
     pub index: u64,
     pub assignment: Option<Assignment>,
     pub time: u64,
+    pub has_expiring_keys: bool,
     pub frozen: Frozen,
     pub writers: Vec<Writer>,
 }
@@ -129,12 +131,20 @@ impl Standing {
     /// Call this while no entry is being applied. `index` is that of the last one.
     pub fn of(totals: &Totals, scope: &Scope, index: u64) -> Standing {
         let locks = &totals.pending.locks;
-        let frozen = match totals.expiring_keys() == 0 || locks.is_empty() {
+        let has_expiring_keys = totals.expiring_keys() > 0;
+        let frozen = match !has_expiring_keys || locks.is_empty() {
             true => Frozen::default(),
             false => scope.tags().map_or_else(|| locks.frozen(), |tags| locks.frozen_among(&tags)),
         };
         let writers = locks.writers_in(scope);
-        Standing { index, assignment: totals.assignment(), time: totals.time(), frozen, writers }
+        Standing {
+            index,
+            assignment: totals.assignment(),
+            time: totals.time(),
+            has_expiring_keys,
+            frozen,
+            writers,
+        }
     }
 
     /// Returns whether the partition serves clients with this generation.

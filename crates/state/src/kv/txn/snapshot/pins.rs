@@ -46,7 +46,9 @@ impl Pins {
     /// Pins a scope. Call this together with [`Standing::of`], before the next entry is applied.
     pub fn add(&self, scope: Scope, standing: Standing, memory: Arc<FairLimit>, user: Holder) -> Arc<Pin> {
         let standing = Standing { writers: Vec::new(), ..standing };
-        let pin = Arc::new(Pin { scope, standing, memory, user, old: Mutex::new(Ok(OldRecords::default())) });
+        let mut old = OldRecords::default();
+        let old = old.reserve(standing.frozen.bytes(), &memory, user).map(|()| old);
+        let pin = Arc::new(Pin { scope, standing, memory, user, old: Mutex::new(old) });
         let mut all = self.all.lock();
         all.retain(|pin| pin.strong_count() > 0);
         all.push(Arc::downgrade(&pin));
@@ -89,6 +91,18 @@ struct OldRecords {
     free_bytes: usize,
 }
 
+impl OldRecords {
+    fn reserve(&mut self, bytes: usize, memory: &Arc<FairLimit>, user: Holder) -> Result<(), Ending> {
+        if self.free_bytes < bytes {
+            let amount = bytes.max(PIECE_BYTES);
+            self.reservations.push(memory.reserve(user, amount).ok_or(Ending::Memory)?);
+            self.free_bytes += amount;
+        }
+        self.free_bytes -= bytes;
+        Ok(())
+    }
+}
+
 impl Pin {
     pub fn index(&self) -> u64 {
         self.standing.index
@@ -108,22 +122,16 @@ impl Pin {
     }
 
     fn keep(&self, key: &[u8], record: Option<&Record>) {
-        if !self.scope.contains(key) {
+        if !self.scope.contains(key) || !self.holds(key) {
             return;
         }
         let mut state = self.old.lock();
         let Some(old) = state.as_mut().ok().filter(|old| !old.records.contains_key(key)) else { return };
         let bytes = RECORD_BYTES + key.len() + record.map_or(0, |record| record.value.len());
-        if old.free_bytes < bytes {
-            let amount = bytes.max(PIECE_BYTES);
-            let Some(reservation) = self.memory.reserve(self.user, amount) else {
-                *state = Err(Ending::Memory);
-                return;
-            };
-            old.reservations.push(reservation);
-            old.free_bytes += amount;
+        if let Err(ending) = old.reserve(bytes, &self.memory, self.user) {
+            *state = Err(ending);
+            return;
         }
-        old.free_bytes -= bytes;
         // A slice could keep a whole log entry or block in memory.
         let copy =
             |record: &Record| Record { value: Bytes::copy_from_slice(&record.value), ..record.clone() };

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use bytes::Bytes;
 use rushkv_base::limits::{TXN_ITEMS_MAX, bounded_list};
 use rushkv_protocol::txn::Access;
 
@@ -46,6 +47,16 @@ impl Scope {
             Access::Read(_) | Access::Write(_) => Keys::one(access.key().clone()),
         };
         Scope::new(txn.accesses().map(range).collect())
+    }
+
+    /// Returns a copy that shares no memory. A bound can be a slice of a much larger request.
+    #[must_use]
+    pub fn detached(&self) -> Scope {
+        let copy = |Keys { start, end }: &Keys| Keys {
+            start: Bytes::copy_from_slice(start),
+            end: Bytes::copy_from_slice(end),
+        };
+        Scope(self.0.iter().map(copy).collect())
     }
 
     pub fn ranges(&self) -> &[Keys] {
@@ -101,7 +112,6 @@ impl BorshDeserialize for Scope {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use proptest::prelude::*;
 
     use super::*;
