@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"math"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -11,11 +12,9 @@ import (
 	"github.com/rushkv/rushkv/clients/go/internal/transport"
 )
 
-// The first and the longest pause after a conflict.
-const (
-	firstConflictPause = time.Millisecond
-	maxConflictPause   = 100 * time.Millisecond
-)
+// The pauses after the first, the second and each later conflict last up to this many runs. Runs get slower when they queue for locks,
+// so the more clients compete, the longer they pause.
+var pauseRuns = [...]time.Duration{1, 4, 16}
 
 // Transact runs a function that reads and writes keys as if no other client existed.
 //
@@ -28,15 +27,18 @@ func (c *Client) Transact(ctx context.Context, body func(tx *Tx) error) error {
 	ctx, cancel := c.limit(ctx)
 	defer cancel()
 	deadline, _ := ctx.Deadline()
-	pauses := transport.NewBackoff(firstConflictPause, maxConflictPause)
-	for {
+	for conflicts := 0; ; conflicts++ {
 		started := time.Now()
 		tx := &Tx{txn: c.Txn(ctx), records: map[string]*Record{}}
 		if isFinal, err := tx.finish(body(tx)); isFinal {
 			return err
 		}
+		run := time.Since(started)
+		spare := time.Until(deadline) - run
+		// The pause shrinks towards the deadline, so those who have waited longest try most often.
+		longest := min(pauseRuns[min(conflicts, len(pauseRuns)-1)]*run, spare/4)
 		// A run that the deadline cuts short could leave its outcome unknown.
-		if pause := pauses.NextBackOff(); time.Until(deadline) < pause+time.Since(started) || !transport.Sleep(ctx, pause) {
+		if spare < 0 || !transport.Sleep(ctx, longest-rand.N(longest/2+1)) {
 			err := conflict()
 			err.cause = transport.ErrorOf(ctx)
 			return err

@@ -11,17 +11,16 @@ use bytes::Bytes;
 use futures_util::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 use rushkv_protocol::Action;
-use rushkv_protocol::backoff::Backoff;
+use rushkv_protocol::backoff::jittered;
 use rushkv_protocol::error::{Error, Reason, Result};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::call::mismatched;
-use crate::safe_retries::{Next, pause};
 use crate::{Client, Condition, Keys, Op, OpResult, Record, Txn, Write};
 
-/// The first and the longest pause after a conflict.
-const PAUSE_FIRST: Duration = Duration::from_millis(1);
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// The pauses after the first, the second and each later conflict last up to this many runs. Runs get slower when they queue for locks,
+/// so the more clients compete, the longer they pause.
+const PAUSE_RUNS: [u32; 3] = [1, 4, 16];
 
 impl Client {
     /// Runs a closure that reads and writes keys, as if no other client existed.
@@ -54,7 +53,7 @@ impl Client {
         F: Future<Output = Result<T>>,
     {
         let deadline = self.deadline();
-        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        let mut conflicts = 0;
         loop {
             let started = Instant::now();
             let tx =
@@ -69,13 +68,20 @@ impl Client {
                 Some(Stop::Failure(error)) => return result.and(Err(error)),
                 Some(Stop::Conflict) => drop(reads),
             }
-            // A run that the deadline cuts short could leave its outcome unknown.
-            let last_start = deadline.checked_sub(started.elapsed()).unwrap_or(started);
-            if !pause(Next::AfterPause, &mut backoff, last_start).await {
-                return Err(conflict());
-            }
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            let pause = pause_after_conflict(conflicts, started.elapsed(), time_left).ok_or_else(conflict)?;
+            sleep(jittered(pause)).await;
+            conflicts += 1;
         }
     }
+}
+
+/// Returns the longest pause before the next run. It shrinks towards the deadline, so those who have waited longest try most often.
+///
+/// Returns `None` if the deadline would cut the run short, which could leave its outcome unknown.
+fn pause_after_conflict(earlier: usize, run: Duration, time_left: Duration) -> Option<Duration> {
+    let runs = PAUSE_RUNS[earlier.min(PAUSE_RUNS.len() - 1)];
+    time_left.checked_sub(run).map(|spare| (runs * run).min(spare / 4))
 }
 
 fn conflict() -> Error {
@@ -299,4 +305,18 @@ impl Transaction {
 
 fn by_key(records: impl Iterator<Item = Record>) -> BTreeMap<Bytes, Record> {
     records.map(|record| (record.key.clone(), record)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pause_grows_with_the_run_and_leaves_time_for_another() {
+        let ms = Duration::from_millis;
+        assert_eq!(pause_after_conflict(0, ms(1), ms(5000)), Some(ms(1)));
+        assert_eq!(pause_after_conflict(9, ms(1), ms(5000)), Some(ms(16)));
+        assert_eq!(pause_after_conflict(9, ms(200), ms(4200)), Some(ms(1000)));
+        assert_eq!(pause_after_conflict(9, ms(200), ms(199)), None);
+    }
 }
