@@ -118,13 +118,13 @@ impl HttpCall {
     pub fn message<M: prost::Message>(&mut self, defaults: M) -> Result<M> {
         let _parsing = self.parsing.take();
         let mut fields = std::mem::take(&mut self.query);
-        // This is what a script sends whose call to open one has failed.
-        if fields.get("snapshot").is_some_and(|id| id == "") {
-            return Err(invalid("the parameter snapshot is empty; open one first, or omit it"));
-        }
         let body = std::mem::take(&mut self.body);
         for (name, value) in json::parse(&body)? {
             insert_once(&mut fields, name, value)?;
+        }
+        // This is what a script sends whose call to open one has failed.
+        if fields.get("snapshot").is_some_and(|id| id == "") {
+            return Err(invalid("the id of the snapshot is empty; open one first, or omit it"));
         }
         let refused: &[&str] = match self.subject() {
             Subject::Key => &json::NOT_PARAMETERS,
