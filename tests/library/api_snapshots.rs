@@ -75,7 +75,7 @@ async fn a_snapshot_refuses_other_keys_and_ends_when_it_is_closed() {
 
     let other = client.snapshot_with_id(snapshot.into_id()).unwrap();
     assert_eq!(other.get("a").await.unwrap(), None);
-    other.close().await;
+    other.close().await.unwrap();
     assert_eq!(other.get("a").await.unwrap_err().reason, Reason::SnapshotExpired);
     let made_up = client.snapshot_with_id("x").unwrap();
     assert_eq!(made_up.get("a").await.unwrap_err().reason, Reason::InvalidArgument);

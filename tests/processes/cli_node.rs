@@ -49,6 +49,22 @@ fn exit_codes_distinguish_errors() {
     assert_eq!((exit, out.as_str()), (0, "2"), "acknowledged writes survive kill -9: {err}");
 }
 
+#[test]
+fn an_export_reads_the_snapshot_that_it_is_given() {
+    let node = Node::start();
+    ok(cli(&node, &["put", "k", "old"]));
+    let id = ok(cli(&node, &["snapshot", "--prefix", "k"]));
+    ok(cli(&node, &["put", "k", "new"]));
+    let export = || parts(cli(&node, &["export", "--snapshot", id.trim(), "--prefix", "k", "-"]));
+    assert!(export().1.contains("old"));
+    assert_eq!(export().0, 0, "an export has closed a snapshot that it had not opened");
+    ok(cli(&node, &["snapshot", "--close", id.trim()]));
+    assert_eq!(export().0, 5);
+    for mistake in [["snapshot", "save", "backup.db"], ["snapshot", "--close", "typo"]] {
+        assert_eq!(parts(cli(&node, &mistake)).0, 2, "{mistake:?}");
+    }
+}
+
 /// Closes the output early, as `| head` does. The exit code must be the same as after SIGPIPE.
 #[test]
 fn batch_stops_when_its_output_is_closed() {

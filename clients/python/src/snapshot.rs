@@ -62,7 +62,8 @@ impl Snapshot {
         let snapshot = self.0.own().and_then(|owner| owner.0.clone());
         Call::detached(async move {
             if let Some(snapshot) = snapshot {
-                snapshot.close().await;
+                // The caller could do nothing about a failure, and the snapshot also ends by itself.
+                let _ = snapshot.close().await;
             }
             Ok(())
         })

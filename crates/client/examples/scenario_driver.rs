@@ -84,7 +84,7 @@ async fn run(client: &Client, request: &Request, handles: &Handles) -> Result<Va
             let ranges = [Keys::prefix(request.text("prefix"))];
             return client.transact_read_only(ranges, |snapshot| audit(snapshot, request)).await;
         }
-        ("close", Some(Handle::Snapshot(snapshot))) => snapshot.close().await,
+        ("close", Some(Handle::Snapshot(snapshot))) => snapshot.close().await?,
         ("get", _) => return Ok(json!(client.get(key).await?.map(|record| text(&record.value)))),
         ("put", _) => drop(client.put_with(key, value, PutOptions { ttl, ..PutOptions::default() }).await?),
         ("add", _) => return Ok(json!(client.add(key, 1).await?.value)),

@@ -76,7 +76,8 @@ impl Client {
         loop {
             let snapshot = self.snapshot(ranges.clone()).await?;
             let result = body(snapshot.clone()).await;
-            snapshot.close().await;
+            // The result stands, and the snapshot also ends by itself.
+            let _ = snapshot.close().await;
             match result {
                 Err(error) if error.reason == Reason::SnapshotExpired && Instant::now() < deadline => {}
                 result => return result,
@@ -144,10 +145,14 @@ impl Snapshot {
         })
     }
 
-    /// Ends the snapshot for all its clones. If the cluster does not respond, it ends after 30 s.
-    pub async fn close(&self) {
+    /// Ends the snapshot for all its clones, unless it has ended.
+    ///
+    /// # Errors
+    ///
+    /// The id is invalid, or no node responds. In that case, the snapshot ends after 30 s.
+    pub async fn close(&self) -> Result<()> {
         self.0.closes_when_dropped.store(false, Ordering::Relaxed);
-        close(&self.0.client, self.0.id.clone()).await;
+        close(&self.0.client, self.0.id.clone()).await
     }
 
     /// Leaves the snapshot open, and returns the id with which another client can [read it](Client::snapshot_with_id).
@@ -169,11 +174,8 @@ impl Drop for Handle {
     }
 }
 
-async fn close(client: &Client, snapshot: String) {
+async fn close(client: &Client, snapshot: String) -> Result<()> {
     let send = |channel, request| async move { kv_client(channel).close_snapshot(request).await };
-    // The caller could do nothing about a failure.
-    let _ = client
-        .caller()
-        .call(Kind::Read, &v1::CloseSnapshotRequest { snapshot }, client.deadline(), send)
-        .await;
+    let request = v1::CloseSnapshotRequest { snapshot };
+    client.caller().call(Kind::Read, &request, client.deadline(), send).await.map(drop)
 }

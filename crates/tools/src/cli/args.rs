@@ -27,7 +27,6 @@ pub const SYNONYMS: &terminal::Synonyms = &[
     ("getex", "get --touch TIME KEY"),
     ("multi", "txn --then OPERATION --then OPERATION"),
     ("subscribe", "watch PREFIX"),
-    ("snapshot", "export FILE"),
     ("--if-version", "--if-match ETAG; get -o json prints the ETag"),
 ];
 
@@ -70,7 +69,7 @@ Example:
       --then 'put {u1}/plan pro' --then 'incr {u1}/credits 100' --else 'get {u1}/plan'";
 
 const SNAPSHOT_EXAMPLES: &str = r"Example:
-  id=$(rushkv-cli snapshot account/ total)
+  id=$(rushkv-cli snapshot --prefix account/ --prefix total)
   rushkv-cli scan account/ --snapshot $id
   rushkv-cli get total --snapshot $id
   rushkv-cli snapshot --close $id";
@@ -138,9 +137,9 @@ pub enum Command {
     /// escaped as by scan; -o json prints them exactly.
     #[command(after_help = TXN_EXAMPLES)]
     Txn(Txn),
-    /// Keep keys readable as they are now, and print an id for get and scan
+    /// Keep keys readable as they are now, and print an id for get, scan and export
     ///
-    /// The snapshot ends after 30 s without a read, if too many of its keys are overwritten, or if a node restarts. Reads then
+    /// A snapshot is no backup. It ends after 30 s without a read, if too many of its keys are overwritten, or if a node stops. Reads then
     /// exit with 5, and never print newer data.
     #[command(after_help = SNAPSHOT_EXAMPLES)]
     Snapshot(Snapshot),
@@ -195,7 +194,7 @@ pub enum Command {
     ///
     /// Writes JSON lines in key order, in the format that import reads. The file contains every key that exists during
     /// the whole export. If a key is written during the export, the file contains its old or its new state,
-    /// unless you use --snapshot. If a key
+    /// unless you use --consistent or --snapshot. If a key
     /// expires, the file contains its remaining time. The first line contains the time of the export, and the last one the
     /// number of keys and a checksum.
     ///
@@ -457,10 +456,13 @@ pub struct Scan {
 
 #[derive(Debug, Clone, PartialEq, ClapArgs)]
 pub struct Snapshot {
-    /// Include the keys with these prefixes [default: all keys]
-    #[arg(value_name = "PREFIX")]
+    /// Only serves to explain the error, because `snapshot save FILE` makes a backup in etcd.
+    #[arg(hide = true)]
+    pub words: Vec<OsString>,
+    /// Include the keys with this prefix; can be repeated [default: all keys]
+    #[arg(long = "prefix", value_name = "PREFIX")]
     pub prefixes: Vec<OsString>,
-    /// Close this snapshot instead
+    /// Close this snapshot instead, unless it has ended
     #[arg(long, value_name = "ID", conflicts_with = "prefixes")]
     pub close: Option<String>,
 }
@@ -587,9 +589,12 @@ pub struct Export {
     /// Export only keys with this prefix
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
-    /// Export all keys as they are at one instant
+    /// Export the keys as they are at one instant, from a new snapshot
     #[arg(long)]
-    pub snapshot: bool,
+    pub consistent: bool,
+    /// Read from this snapshot, which the command snapshot has opened
+    #[arg(long, value_name = "ID", conflicts_with = "consistent")]
+    pub snapshot: Option<String>,
     /// Replace the file if it exists
     #[arg(long)]
     pub force: bool,

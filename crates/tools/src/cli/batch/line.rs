@@ -311,7 +311,7 @@ Commands:
   watch [PREFIX]       print each change       (watch --help)
   lock NAME -- COMMAND run a command while holding a lock
   scan [PREFIX]        list keys and values    (--start, --end, --limit N, --keys-only, --reverse, --print0)
-  snapshot [PREFIX]    keep keys readable as they are now (snapshot --help)
+  snapshot             keep keys as they are now, for get, scan and export with --snapshot ID
   cluster              list the nodes
   stats                show the number of keys, disk usage and problems
   bench, benchmark     measure latency         (bench --help)

@@ -93,11 +93,11 @@ async fn copy(
     mut write: impl FnMut(&[u8]) -> Result<(), Fault>,
 ) -> Result<(), Fault> {
     let options = options(args);
-    let snapshot = match args.snapshot {
-        true => {
-            Some(client.snapshot([Keys { start: options.start.clone(), end: options.end.clone() }]).await?)
-        }
-        false => None,
+    let keys = Keys { start: options.start.clone(), end: options.end.clone() };
+    let snapshot = match &args.snapshot {
+        Some(id) => Some(client.snapshot_with_id(id)?),
+        None if args.consistent => Some(client.snapshot([keys]).await?),
+        None => None,
     };
     let started = Instant::now();
     let (mut export, mut line) = framing::Export::start(unix_ms());
@@ -118,8 +118,9 @@ async fn copy(
             bar.set_position(*count);
         }
     }
-    if let Some(snapshot) = snapshot {
-        snapshot.close().await;
+    if let Some(snapshot) = snapshot.filter(|_| args.consistent) {
+        // The export is complete, and the snapshot also ends by itself.
+        let _ = snapshot.close().await;
     }
     write(&export.trailer())
 }

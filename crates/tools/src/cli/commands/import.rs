@@ -112,9 +112,12 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
     session.printer.message(&format!("{written} keys written in {seconds:.1} s ({rate:.0}/s)"));
     if let Some(age) = age {
         let age = rounded(age);
+        let skipped = match expired {
+            0 => String::new(),
+            _ => format!("; {expired} keys have expired and were skipped; --keep-ttl imports them"),
+        };
         session.printer.message(&format!(
-            "the export is {age} old, which was subtracted from the times to live; {expired} keys have expired and were \
-             skipped; --keep-ttl imports them"
+            "the export is {age} old, which was subtracted from the times to live{skipped}"
         ));
     }
     let progress = match position.lines {
