@@ -359,7 +359,7 @@ class BaseLock:
 
     def _acquired(self) -> _native.Lock:
         if self._native is None:
-            raise RuntimeError("the lock has not been acquired")
+            raise RuntimeError("the lock has not been acquired, or has been released")
         return self._native
 
     def _start_acquiring(self) -> _native.Call[_native.Lock]:
