@@ -109,7 +109,7 @@ async fn a_view_is_valid_only_if_its_keys_are_unchanged() {
 async fn a_view_is_invalid_after_an_expiry() {
     put_with_ttl(SECOND / 4).await;
     let validity = open(Some(HOLD)).await;
-    sleep(SECOND / 3).await;
+    sleep(SECOND / 2).await;
     write(Write::put(NEIGHBOR, "1")).await;
     assert!(!is_valid(&validity).await, "a record has expired, but has not been removed yet");
     send(Step::Release(HOLD.number)).await;
