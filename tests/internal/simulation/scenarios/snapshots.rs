@@ -55,8 +55,8 @@ fn sum(records: &[Option<Record>]) -> i64 {
 
 /// Readers never pause, and neither do writers. All of them get through, backups get their cuts, and a lock survives.
 pub async fn under_constant_writes(seed: u64) {
-    start().await;
     sim().invariants.borrow_mut().balances.is_enabled = true;
+    start().await;
     let end = Instant::now() + 6 * SECOND;
     let rng = |stream, number: u64| Rng::new(seed ^ number << 40, stream);
     let teller = async |number| {
