@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join, select};
 use rushkv_protocol::{Condition, PutOptions};
 use tokio::time::{Instant, sleep};
 
@@ -31,6 +31,7 @@ pub async fn step_by_step() {
     watch::start_calm().await;
     sim().network.delay_max.set(Duration::from_millis(15));
     a_view_is_valid_only_if_its_keys_are_unchanged().await;
+    a_commit_during_a_validate_is_found().await;
     a_view_is_invalid_after_an_expiry().await;
     a_hold_delays_all_but_the_end_of_an_intent().await;
     only_tests_and_reads_pass_a_shared_lock().await;
@@ -103,6 +104,19 @@ async fn a_view_is_valid_only_if_its_keys_are_unchanged() {
     let finish = prepare(writing_key()).await;
     assert!(!is_valid(&validity).await, "a new writer may have committed");
     send(finish).await;
+}
+
+/// The change moves from the intent to the feed, and must be in one of them when Validate looks there.
+async fn a_commit_during_a_validate_is_found() {
+    for delay_ms in 0..20 {
+        let validity = open(None).await;
+        let finish = prepare(writing_key()).await;
+        let validate = async {
+            sleep(Duration::from_millis(delay_ms)).await;
+            is_valid(&validity).await
+        };
+        assert!(!join(validate, send(finish)).await.0, "a commit has slipped between the feed and the locks");
+    }
 }
 
 /// The hold keeps the removal out of the feed. A write to another key advances the time.
