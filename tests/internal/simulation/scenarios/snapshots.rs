@@ -100,8 +100,13 @@ pub async fn under_constant_writes(seed: u64) {
         let rng = &rng("cuts", 0);
         while Instant::now() < end {
             let cut = on_any(rng, async |it| it.backups().cut(false, call().deadline).await);
-            let cut = cut.await.expect("a cut has starved");
-            sim().invariants.borrow().balances.check_cut(&cut.partitions);
+            match cut.await {
+                // A partition has not received its range yet. Backups try again.
+                Err(error) if error.reason == Reason::Moved && Instant::now() < end - 5 * SECOND => {}
+                cut => {
+                    sim().invariants.borrow().balances.check_cut(&cut.expect("a cut has starved").partitions)
+                }
+            }
         }
     };
     join4(join_all((0..6).map(teller)), join_all((0..4).map(reader)), holder, cuts).await;
