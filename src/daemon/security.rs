@@ -84,8 +84,15 @@ pub fn decide(loaded: &LoadedConfig) -> Result<Security, String> {
         return Ok(Security::Secured(tls));
     }
 
-    let obtain =
-        format!("copy it from another node, or create it with: rushkvctl secret generate {secret_file}");
+    let was_secured = config.data_dir.join(MARKER).exists();
+    // With a new secret, the other nodes and all clients would refuse this node.
+    let obtain = match was_secured {
+        true => "set security.secret_file to the file that this node has used, or copy it from another node"
+            .into(),
+        false => {
+            format!("copy it from another node, or create it with: rushkvctl secret generate {secret_file}")
+        }
+    };
     // The first step has to be configured before the secret file is copied. Otherwise, a node that restarts in between
     // would require TLS and be unable to connect to the others. Until the file exists, the node stays open. This also
     // applies to a node that once required TLS, provided that TLS has since been turned off.
@@ -109,7 +116,7 @@ pub fn decide(loaded: &LoadedConfig) -> Result<Security, String> {
     if config.is_insecure {
         return Ok(Security::Open { is_intended: true });
     }
-    if config.data_dir.join(MARKER).exists() && !is_first_step {
+    if was_secured && !is_first_step {
         return Err(format!(
             "this node has required TLS, but the secret file {secret_file} does not exist; {obtain}; to let everyone \
              who can connect read and change all data, set security.insecure = true"
@@ -326,7 +333,9 @@ mod tests {
 
         machine.start(PUBLIC).unwrap().tls().unwrap();
         fs::remove_file(&file).unwrap();
-        assert!(machine.error(ACCEPT).contains("does not exist"), "the node has required TLS");
+        let error = machine.error(ACCEPT);
+        assert!(error.contains("does not exist"), "the node has required TLS");
+        assert!(error.contains("security.secret_file") && !error.contains("secret generate"), "{error}");
     }
 
     #[test]
