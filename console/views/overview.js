@@ -9,7 +9,15 @@ import { SYMBOLS, badge, facts, nodeState, replicasOf, table, withOverview } fro
 import { emptyStore } from "./keys.js";
 
 const COMMANDS = /(rushkv recover --help|rushkvctl (?:node \w+|cluster leave|moves|partition) [\w.-]*\w)/;
+const PAGES = /(docs\/[\w/-]+\.md)/;
+const REPOSITORY = "https://github.com/rushkv/rushkv/blob/main/";
 const SEVERITIES = { bad: "critical", warn: "warning", info: "notice" };
+
+/** Turns the paths of runbooks into links. */
+function withLinks(text) {
+  const link = (path) => h("a", { href: REPOSITORY + path, target: "_blank", rel: "noreferrer" }, path);
+  return text.split(PAGES).map((part, at) => (at % 2 ? link(part) : part));
+}
 
 function problemCard({ tone, title, detail, fix, since_unix_ms }) {
   const age = since_unix_ms > 0 && `for ${duration(session.updatedAt - since_unix_ms)}`;
@@ -17,7 +25,7 @@ function problemCard({ tone, title, detail, fix, since_unix_ms }) {
     `section.card.problem.${tone}`,
     h("div.line", badge(tone, SEVERITIES[tone]), h("h2.grow", title), h("span.muted", age)),
     h("p.muted", detail),
-    h("p", h("strong", "What to do: "), fix.split(COMMANDS).map((part, at) => (at % 2 ? h("code", part) : part))),
+    h("p", h("strong", "What to do: "), fix.split(COMMANDS).map((part, at) => (at % 2 ? h("code", part) : withLinks(part)))),
   );
 }
 
@@ -37,7 +45,7 @@ function draw({ info, nodes, partitions, tolerated_failures }) {
     "Tolerated failures": tolerated_failures,
     Keys: isComplete ? number(keys) : "unknown",
     Data: isComplete ? size(sum(partitions, (it) => it.data_bytes)) : "unknown",
-    Disk: `${size(log + sum(nodes, (it) => it.engine_disk_bytes))}, of which ${size(log)} is reserved for the log`,
+    Disk: [size(log + sum(nodes, (it) => it.engine_disk_bytes)), h("small.muted", `${size(log)} for the log`)],
     Backup: backup(info, session.updatedAt),
   });
   return [

@@ -63,7 +63,7 @@ async function signingIn() {
 async function anEmptyStore() {
   await see("Everything is fine");
   await see("1 node can fail");
-  await see(/of which .* is reserved for the log/);
+  await see(/iB for the log/);
   await inspect("empty-overview");
   await follow("Keys");
   await see(`-X PUT ${base}/v1/kv/greeting`);
