@@ -5,6 +5,9 @@
 
 use std::future::Future;
 
+use rushkv_protocol::Trust;
+use rushkv_protocol::address::HostPort;
+use rushkv_protocol::cluster_url::ClusterUrl;
 use rushkv_protocol::error::Result;
 use rushkv_protocol::limits;
 use rushkv_protocol::proto::v1;
@@ -16,6 +19,22 @@ use rushkv_protocol::rpc::{GatedChannel, Kind};
 use crate::{Client, cluster_client};
 
 impl Client {
+    /// Returns the settings as a URL. There is none if the client uses no TLS, a socket, a CA file or a secret file.
+    pub fn url(&self) -> Option<ClusterUrl> {
+        let settings = &self.inner.settings;
+        let ca_hash = match settings.trust.as_ref()? {
+            Trust::KeyHash(hash) => Some(*hash),
+            Trust::System => None,
+            Trust::File(_) | Trust::Secret(_) => return None,
+        };
+        let addresses = self.inner.pool.names.iter().map(|name| HostPort::parse(name, None).ok());
+        Some(ClusterUrl {
+            addresses: addresses.collect::<Option<_>>()?,
+            token: settings.token.clone(),
+            ca_hash,
+        })
+    }
+
     /// Compares the replicas of the given partitions, or of all partitions if the list is empty.
     ///
     /// Replicas that differ from the majority are quarantined and replaced.

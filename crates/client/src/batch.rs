@@ -88,6 +88,7 @@ async fn write_part(
                     }
                 }
                 if pause(next, &mut backoff, deadline).await {
+                    client.inner.retry_log.record(&error);
                     continue;
                 }
                 fail_pending(&mut outcomes, &pending, worst.unwrap_or(error))?;
@@ -104,14 +105,15 @@ async fn write_part(
                     Ok(outcome)
                 }
                 Err(error) => {
-                    let (error, own) = progress[at].fail(error, revisions);
+                    let (reported, own) = progress[at].fail(error.clone(), revisions);
                     if own != Next::Never {
+                        client.inner.retry_log.record(&error);
                         repeated.push(at);
                     }
-                    if own != Next::Never || error.happened() == Happened::Unknown {
+                    if own != Next::Never || reported.happened() == Happened::Unknown {
                         next = next.max(own);
                     }
-                    Err(error)
+                    Err(reported)
                 }
             };
             outcomes[at] = Some(outcome);

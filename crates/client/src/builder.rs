@@ -14,6 +14,7 @@ use crate::endpoints::Pool;
 use crate::lease::Leases;
 use crate::routes::Routes;
 use crate::safe_retries::{RequestIds, Revisions};
+use crate::telemetry::RetryLog;
 use crate::topology::Follower;
 use crate::{CONNECT_TIMEOUT_DEFAULT, CONNECTIONS_DEFAULT, Client, Inner, TIMEOUT_DEFAULT, TIMEOUT_MAX};
 
@@ -235,8 +236,9 @@ impl Builder {
             leases: Leases::default(),
             revisions,
             request_ids: RequestIds::new()?,
+            retry_log: RetryLog::default(),
             settings: self,
         };
-        Ok(Client { inner: Arc::new(inner), timeout })
+        Ok(Client { inner: Arc::new(inner), timeout, is_traced: true })
     }
 }

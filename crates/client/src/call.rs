@@ -23,7 +23,8 @@ pub(super) use rushkv_protocol::safe_retries::may_retry;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
-use super::endpoints::{Endpoint, Pool, StreamSlot};
+use super::connections::StreamSlot;
+use super::endpoints::{Endpoint, Pool};
 use super::{Inner, discovery, topology};
 
 /// The first and the longest pause between rounds of attempts. Each pause is twice as long as the one before. The first
@@ -300,11 +301,13 @@ impl Caller<'_> {
 /// Updates the health of an endpoint after an attempt.
 fn update_health<R>(endpoint: &Arc<Endpoint>, started: Instant, result: &Result<Response<R>, Failed>) {
     match result {
-        Err(failed) if is_unusable(&failed.error) => endpoint.mark_unhealthy(),
+        Err(failed) if is_unusable(&failed.error) => endpoint.fail(&failed.error),
         Err(failed) if failed.responded => endpoint.mark_healthy(),
-        Err(failed) if failed.error.reason == Reason::Unavailable || started.elapsed() >= ATTEMPT_MIN => {
-            endpoint.mark_unhealthy();
+        Err(failed) if started.elapsed() >= ATTEMPT_MIN => {
+            endpoint.reconnect(started);
+            endpoint.fail(&failed.error);
         }
+        Err(failed) if failed.error.reason == Reason::Unavailable => endpoint.fail(&failed.error),
         // A very short deadline can expire even though the server is healthy.
         Err(_) => endpoint.check(),
         Ok(_) => {
@@ -386,6 +389,7 @@ impl<'a> Rounds<'a> {
     }
 
     pub(super) fn record_failure(&mut self, endpoint: Arc<Endpoint>, failed: Failed) {
+        self.inner.retry_log.record(&failed.error);
         self.has_response |= failed.responded;
         self.tried.push(endpoint);
         self.last_error = Some(self.most_informative(failed));

@@ -14,6 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use rushkv_protocol::error::{Error, Reason, Result};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
+use tracing::warn;
 
 use crate::Inner;
 use crate::endpoints::Endpoint;
@@ -150,6 +151,9 @@ async fn choose(inner: &Inner, grace: Duration) -> Result<()> {
     if let Some((id, names)) = clusters.first_key_value()
         && (own.is_none() || inner.discovery.has_passed_probation(id))
     {
+        if own.is_some() {
+            warn!(cluster_id = id, "moving to another cluster, because no node serves the previous one");
+        }
         pool.adopt(id, |address| names.contains(&address));
         for endpoint in pool.all().iter() {
             if names.contains(&&*endpoint.name) { endpoint.mark_healthy() } else { endpoint.mark_unproven() }

@@ -7,16 +7,16 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use rushkv_protocol::address::{HostPort, PORT_DEFAULT};
 use rushkv_protocol::backoff::jittered;
 use rushkv_protocol::error::{Error, Reason, Result};
 use rushkv_protocol::limits;
-use rushkv_protocol::pipeline::{PendingCall, Pipeline};
+use rushkv_protocol::pipeline::PendingCall;
 use rushkv_protocol::proto::v1;
 use rushkv_protocol::proto::v1::pipeline_request::Call;
 use rushkv_protocol::rpc::{self, CLUSTER, GatedChannel, Kind, Limit, dns};
@@ -24,7 +24,9 @@ use rushkv_protocol::tls::Tls;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint as ConnectOptions};
+use tracing::{info, warn};
 
+use crate::connections::{Connections, StreamSlot};
 use crate::credential::Credential;
 use crate::{Builder, cluster_client};
 
@@ -39,10 +41,6 @@ const SOCKET: &str = "unix:/";
 const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// Maximum number of scans and watches on one connection. A node allows 1024 streams, which calls need too, and gives each
-/// connection only a share of its memory.
-const LONG_STREAMS_MAX: usize = 256;
-
 /// If calls are in flight and no data arrives for this long, the client sends a ping. If there is no response within
 /// the timeout, it closes the connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -56,9 +54,6 @@ const CONNECTION_QUEUE: usize = 256;
 /// consecutive failure. The initial time is shorter than an election, and the maximum is shorter than a node's restart.
 const SKIP_FIRST: Duration = Duration::from_millis(250);
 const SKIP_MAX: Duration = Duration::from_secs(4);
-
-/// A connection for a scan or a watch. Its references count these streams.
-pub(super) type StreamSlot = Arc<GatedChannel>;
 
 /// A server's address, and the connections to the server, which are opened on first use.
 #[derive(Debug)]
@@ -76,13 +71,7 @@ pub(super) struct Endpoint {
     /// `None` for connections without TLS.
     tls: Option<Tls>,
     connect_options: ConnectOptions,
-    channels: Vec<OnceLock<Channel>>,
-    /// One pipeline per channel.
-    pipelines: Vec<Pipeline>,
-    /// The connections of scans and watches. The first one is also that of calls.
-    stream_channels: Mutex<Vec<StreamSlot>>,
-    /// The number of calls so far. It is used to rotate through the connections.
-    calls: AtomicUsize,
+    connections: RwLock<Connections>,
     health: Health,
 }
 
@@ -116,9 +105,6 @@ impl Endpoint {
             let origin = origin.map_err(|_| malformed(&name, "it is not an address"))?;
             connect_options = connect_options.origin(origin);
         }
-        let channels = (0..connections).map(|_| OnceLock::new()).collect();
-        let pipelines = (0..connections).map(|_| Pipeline::default()).collect();
-        let (calls, health) = (AtomicUsize::new(0), Health::new());
         Ok(Endpoint {
             name,
             cluster,
@@ -128,11 +114,8 @@ impl Endpoint {
             credential,
             tls,
             connect_options,
-            channels,
-            pipelines,
-            stream_channels: Mutex::default(),
-            calls,
-            health,
+            connections: RwLock::new(Connections::new(connections)),
+            health: Health::new(),
         })
     }
 
@@ -145,17 +128,14 @@ impl Endpoint {
         if !self.is_healthy() {
             health.mark_unproven();
         }
+        health.is_logged.store(self.health.is_logged.load(Ordering::Relaxed), Ordering::Relaxed);
         Arc::new(Endpoint {
             name: self.name.clone(),
             cluster: Some(cluster.clone()),
             credential: self.credential.clone(),
             tls: self.tls.clone(),
             connect_options: self.connect_options.clone(),
-            channels: self.channels.clone(),
-            // An open pipeline keeps the cluster that it was opened for.
-            pipelines: self.channels.iter().map(|_| Pipeline::default()).collect(),
-            stream_channels: Mutex::new(self.stream_channels.lock().drain(..).collect()),
-            calls: AtomicUsize::new(0),
+            connections: RwLock::new(self.connections.read().for_another_cluster()),
             health,
             ..**self
         })
@@ -170,7 +150,8 @@ impl Endpoint {
         let limit =
             Limit { grpc_timeout: timeout, send_timeout: timeout, deadline: Instant::now() + timeout };
         let send = |channel, request| async move { cluster_client(channel).identify(request).await };
-        let answer = rpc::attempt(Kind::Read, self.channel_at(0), request, limit, &send).await;
+        let channel = self.connections.read().channel(0, || self.connect());
+        let answer = rpc::attempt(Kind::Read, channel, request, limit, &send).await;
         let identity = answer.map_err(|failed| self.credential.review(failed.error)).ok()?.into_inner();
         self.credential.note_user(&identity.user);
         Some(identity.cluster_id)
@@ -193,28 +174,19 @@ impl Endpoint {
 
     /// Returns the next connection. Must be called within a Tokio runtime, which then runs the connection's task.
     pub(super) fn channel(&self) -> GatedChannel {
-        self.channel_at(self.next_index())
-    }
-
-    fn next_index(&self) -> usize {
-        self.calls.fetch_add(1, Ordering::Relaxed) % self.channels.len()
-    }
-
-    fn channel_at(&self, index: usize) -> GatedChannel {
-        GatedChannel(self.channels[index].get_or_init(|| self.connect()).clone())
+        let connections = self.connections.read();
+        connections.channel(connections.next_index(), || self.connect())
     }
 
     /// Returns a connection that has room for another scan or watch.
     pub(super) fn stream_slot(&self) -> StreamSlot {
-        let mut channels = self.stream_channels.lock();
-        if let Some(channel) = channels.iter().find(|channel| Arc::strong_count(channel) <= LONG_STREAMS_MAX)
-        {
-            return channel.clone();
-        }
-        let new =
-            Arc::new(if channels.is_empty() { self.channel_at(0) } else { GatedChannel(self.connect()) });
-        channels.push(new.clone());
-        new
+        self.connections.read().stream_slot(|| self.connect())
+    }
+
+    /// Makes further calls use new connections, because an attempt got no response. A firewall may have dropped the present ones,
+    /// and pings would notice that too late to renew a lock. They may also just be slow, so their calls continue.
+    pub(super) fn reconnect(&self, attempt_started: Instant) {
+        self.connections.write().replace(attempt_started);
     }
 
     fn connect(&self) -> Channel {
@@ -241,13 +213,14 @@ impl Endpoint {
         bytes: usize,
         timeout: Duration,
     ) -> Option<PendingCall> {
-        let index = self.next_index();
+        let connections = self.connections.read();
+        let index = connections.next_index();
         let channel = || {
             let mut metadata = MetadataMap::new();
             self.add_metadata(&mut metadata);
-            (self.channel_at(index), metadata)
+            (connections.channel(index, || self.connect()), metadata)
         };
-        self.pipelines[index].start(call, bytes, timeout, channel)
+        connections.pipelines[index].start(call, bytes, timeout, channel)
     }
 
     #[cfg(test)]
@@ -257,12 +230,12 @@ impl Endpoint {
 
     #[cfg(test)]
     pub(super) fn has_pipeline(&self) -> bool {
-        self.pipelines.iter().any(Pipeline::is_open)
+        self.connections.read().pipelines.iter().any(|pipeline| pipeline.is_open())
     }
 
     #[cfg(test)]
     pub(super) fn pipelined_calls(&self) -> usize {
-        self.pipelines.iter().map(Pipeline::calls_in_flight).sum()
+        self.connections.read().pipelines.iter().map(|pipeline| pipeline.calls_in_flight()).sum()
     }
 
     /// Returns whether a call should use the endpoint now. If not, this starts a check when one is due.
@@ -285,6 +258,19 @@ impl Endpoint {
     /// Records that the server responded.
     pub(super) fn mark_healthy(&self) {
         self.health.mark_healthy();
+        // Each call does this, and a load costs less than a store that all threads share.
+        let is_logged = &self.health.is_logged;
+        if is_logged.load(Ordering::Relaxed) && is_logged.swap(false, Ordering::Relaxed) {
+            info!(node = self.name, "node is available again");
+        }
+    }
+
+    /// Marks the endpoint as unhealthy because of a call. Checks log nothing, since the client may have no route to a learned one.
+    pub(super) fn fail(&self, error: &Error) {
+        self.mark_unhealthy();
+        if !self.health.is_logged.swap(true, Ordering::Relaxed) {
+            warn!(node = self.name, error = error.message, "node is unavailable");
+        }
     }
 
     /// Records that the server can't be reached or used, or does not respond.
@@ -310,6 +296,8 @@ struct Health {
     failures: AtomicU32,
     /// Whether a check is in flight.
     is_checked: AtomicBool,
+    /// Whether the log says that the node is unavailable.
+    is_logged: AtomicBool,
 }
 
 impl Health {
@@ -319,6 +307,7 @@ impl Health {
             skip_until: AtomicU64::new(0),
             failures: AtomicU32::new(0),
             is_checked: AtomicBool::new(false),
+            is_logged: AtomicBool::new(false),
         }
     }
 

@@ -7,21 +7,26 @@
 //! The key counts as held for its time to live after the last successful request was *sent*.
 
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{Either, join_all, select};
+use futures_util::StreamExt as _;
+use futures_util::future::{Either, join_all, pending, select};
 use parking_lot::Mutex;
 use rushkv_protocol::error::{Error, Happened, Reason, Result};
 use rushkv_protocol::keys::quoted;
 use rustix::time::{ClockId, clock_gettime};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};
+use tracing::warn;
 
 use crate::call::{Kind, may_retry, mismatched};
 use crate::safe_retries::RepeatableWrite;
-use crate::{Client, Etag, Precondition, PutOptions, TIMEOUT_DEFAULT, Write};
+use crate::{
+    Client, Etag, EventKind, Keys, Precondition, PutOptions, TIMEOUT_DEFAULT, Update, WatchOptions, Write,
+};
 
 /// The shortest and the longest pause after a failed request.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -33,6 +38,12 @@ const EARLY_RENEWALS_MAX: u32 = 3;
 /// Maximum time until a process notices that it has lost its keys while the machine was suspended. Tokio's timers do
 /// not count that time.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The holder of a lock watches its key after this time. Most locks are released sooner, and so cost no watch.
+const WATCH_DELAY: Duration = Duration::from_millis(250);
+
+/// How many locks a client watches, so that they leave room for the watches of the application.
+const WATCHES_MAX: usize = 128;
 
 /// A clock that continues while the machine is suspended.
 #[cfg(target_os = "linux")]
@@ -101,6 +112,10 @@ impl State {
     fn time_left(&self) -> Duration {
         if self.is_gone || self.is_unwanted { Duration::ZERO } else { self.held_until.saturating_sub(now()) }
     }
+
+    fn losses(&self) -> u64 {
+        self.recoveries + u64::from(self.is_gone || !self.is_unwanted && self.time_left().is_zero())
+    }
 }
 
 /// The state of a lease, with a notification for each change.
@@ -152,8 +167,11 @@ impl Lease {
         client.inner.leases.add(&shared);
         let mut lease = Lease { shared: shared.clone(), timeout: client.timeout, first: OwnWrite::default() };
         // The caller's timeout is meant for its own call. A short one must not cost it the key later.
-        let client = client.with_timeout(client.timeout.max(TIMEOUT_DEFAULT));
-        tokio::spawn(Keeper { client, terms, shared }.run(start));
+        let client = client.untraced().with_timeout(client.timeout.max(TIMEOUT_DEFAULT));
+        tokio::spawn(
+            Keeper { client, terms, shared, doubt: Notify::new(), logged_losses: AtomicU64::new(0) }
+                .run(start),
+        );
         lease.first = lease.shared.wait_for(|state| state.granted.clone()).await?;
         Ok(lease)
     }
@@ -169,8 +187,7 @@ impl Lease {
 
     /// Returns how often the key was lost. A release is no loss.
     pub fn losses(&self) -> u64 {
-        let state = self.shared.0.borrow();
-        state.recoveries + u64::from(state.is_gone || !state.is_unwanted && state.time_left().is_zero())
+        self.shared.0.borrow().losses()
     }
 
     /// Waits until at most `limit` is left, even if that is only for a moment.
@@ -207,11 +224,18 @@ impl Drop for Lease {
 }
 
 /// All leases of a client whose tasks are running.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Leases {
     all: Mutex<Vec<Weak<Shared>>>,
     /// Ends the waits for locks.
     pub released: Notify,
+    watches: Semaphore,
+}
+
+impl Default for Leases {
+    fn default() -> Leases {
+        Leases { all: Mutex::default(), released: Notify::new(), watches: Semaphore::new(WATCHES_MAX) }
+    }
 }
 
 impl Leases {
@@ -235,7 +259,7 @@ impl Client {
     ///
     /// The errors of [`delete`](Client::delete). The keys then remain until their time to live is over.
     pub async fn release_all(&self) -> Result<()> {
-        let Leases { all, released } = &self.inner.leases;
+        let Leases { all, released, .. } = &self.inner.leases;
         released.notify_waiters();
         let mut leases: Vec<Arc<Shared>> = all.lock().iter().filter_map(Weak::upgrade).collect();
         leases.retain(|lease| lease.0.borrow().released.is_none());
@@ -250,6 +274,9 @@ struct Keeper {
     client: Client,
     terms: Terms,
     shared: Arc<Shared>,
+    /// Brings the next renewal forward.
+    doubt: Notify,
+    logged_losses: AtomicU64,
 }
 
 impl Keeper {
@@ -266,7 +293,7 @@ impl Keeper {
     /// Renews the key until it is unwanted, and then deletes it. Puts are never interrupted, because the deletion needs their ETag.
     async fn keep(&self, mut own: OwnWrite) -> Result<()> {
         let unwanted = || self.shared.wait_for(|state| state.is_unwanted.then_some(()));
-        while let Either::Right(_) = select(pin!(unwanted()), pin!(self.renew_until_lost(own))).await {
+        while let Either::Right(_) = select(pin!(unwanted()), pin!(self.hold_until_lost(own))).await {
             if self.terms.recovery != Recovery::Rewrite {
                 unwanted().await;
                 break;
@@ -280,6 +307,65 @@ impl Keeper {
             }
         }
         self.delete(own).await
+    }
+
+    async fn hold_until_lost(&self, own: OwnWrite) {
+        let watching = async {
+            if self.terms.recovery == Recovery::Never {
+                self.watch(own).await;
+            }
+            pending::<()>().await;
+        };
+        select(pin!(self.renew_until_lost(own)), pin!(watching)).await;
+        self.log_loss();
+    }
+
+    /// Asks for a renewal whenever the key seems to have changed. Only that decides, because a watch can show an older state.
+    async fn watch(&self, own: OwnWrite) {
+        sleep(WATCH_DELAY).await;
+        let _permit = self.client.inner.leases.watches.acquire().await;
+        let mut watch = loop {
+            let options = WatchOptions { keys_only: true, ..WatchOptions::default() };
+            match self.client.watch_with(Keys::one(self.terms.key.clone()), options).await {
+                Ok(watch) => break watch,
+                Err(error) if is_temporary(&error) => sleep(PAUSE_MAX).await,
+                Err(_) => return,
+            }
+        };
+        let mut is_own = false;
+        while let Some(Ok(update)) = watch.next().await {
+            match update {
+                Update::Events(events) => {
+                    is_own = events
+                        .last()
+                        .is_some_and(|last| last.kind == EventKind::Put && last.record.etag == own.etag);
+                }
+                Update::Reset => is_own = false,
+                Update::Synced | Update::Stale(_) => {}
+            }
+            if !is_own {
+                self.doubt.notify_one();
+            }
+        }
+    }
+
+    fn log_loss(&self) {
+        let state = self.shared.0.borrow();
+        let losses = state.losses();
+        let cause = if state.is_gone {
+            "its key was deleted or overwritten, or has expired"
+        } else {
+            "no renewal succeeded in time"
+        };
+        drop(state);
+        if self.logged_losses.fetch_max(losses, Ordering::Relaxed) < losses {
+            let key = self.terms.key.escape_ascii();
+            match self.terms.recovery {
+                Recovery::Never => warn!(%key, cause, "lock was lost"),
+                Recovery::Rewrite => warn!(%key, cause, "registration was lost"),
+                Recovery::Renew => {}
+            }
+        }
     }
 
     /// Writes the key, and makes sure that enough of its time to live is left.
@@ -360,7 +446,8 @@ impl Keeper {
             // Renew it after a third of the time to live, so that there is enough time to retry.
             let left = self.shared.0.borrow().time_left();
             let third = self.terms.ttl / 3;
-            sleep(left.saturating_sub(2 * third).max(PAUSE_MIN.min(third))).await;
+            let pause = left.saturating_sub(2 * third).max(PAUSE_MIN.min(third));
+            let _ = timeout(pause, self.doubt.notified()).await;
             let sent_at = now();
             match self.touch(own, self.time_to_renew().min(TIMEOUT_DEFAULT)).await {
                 Ok(()) => self.extend(sent_at),
@@ -371,6 +458,7 @@ impl Keeper {
                 // Even a revoked permission may be restored before the key expires.
                 Err(_) => sleep((self.terms.ttl / 10).min(PAUSE_MAX)).await,
             }
+            self.log_loss();
         }
     }
 

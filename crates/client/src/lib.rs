@@ -42,6 +42,11 @@
 //! [`happened`](error::Error::happened) tells you whether a failed write may have happened. If the error comes from a
 //! node, the message starts with the node's address, which is also in the `endpoint` metadata.
 //!
+//! # Logs and traces
+//!
+//! The client reports to the crate `tracing`: a span for each call, and events for retries, unavailable nodes, interrupted watches
+//! and lost locks. While all is well, there are no events.
+//!
 //! # Routing
 //!
 //! Any node accepts any call and forwards it to the leader of the key's partition. The client learns all nodes
@@ -61,6 +66,7 @@ mod builder;
 mod call;
 #[cfg(any(test, feature = "admin"))]
 mod cluster;
+mod connections;
 mod credential;
 mod discovery;
 mod endpoints;
@@ -74,6 +80,7 @@ mod routes;
 mod safe_retries;
 mod scan;
 mod snapshot;
+mod telemetry;
 #[cfg(test)]
 mod tests;
 mod topology;
@@ -137,6 +144,7 @@ struct Inner {
     leases: lease::Leases,
     revisions: Revisions,
     request_ids: RequestIds,
+    retry_log: telemetry::RetryLog,
     settings: Builder,
 }
 
@@ -168,6 +176,8 @@ struct Inner {
 pub struct Client {
     inner: Arc<Inner>,
     timeout: Duration,
+    /// Whether its calls have spans.
+    is_traced: bool,
 }
 
 impl Client {
@@ -199,7 +209,7 @@ impl Client {
     /// ```
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Client {
-        Client { inner: self.inner.clone(), timeout: timeout.min(TIMEOUT_MAX) }
+        Client { timeout: timeout.min(TIMEOUT_MAX), ..self.clone() }
     }
 
     /// Returns the settings of this client, together with the nodes that it knows now. A client that is built from them works
@@ -379,7 +389,8 @@ impl Client {
     ///
     /// The same errors as the method for this kind of write.
     pub async fn write(&self, write: Write) -> Result<Outcome> {
-        RepeatableWrite::new(self, write)?.send().await
+        let operation = telemetry::operation_of(&write.action);
+        self.traced(operation, RepeatableWrite::new(self, write)?.send()).await
     }
 
     /// Reads a key. Returns `None` if the key does not exist.
@@ -401,7 +412,7 @@ impl Client {
     /// - [`InvalidArgument`](error::Reason::InvalidArgument): the key is empty.
     /// - [`TooLarge`](error::Reason::TooLarge): the key exceeds its [limit](limits::KEY_BYTES_MAX).
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Record>> {
-        self.get_from(key.into(), Source::Leader).await
+        self.traced("get", self.get_from(key.into(), Source::Leader)).await
     }
 
     /// Reads a key from any replica. The result may be outdated.
@@ -412,7 +423,7 @@ impl Client {
     ///
     /// The same errors as [`get`](Client::get).
     pub async fn get_stale(&self, key: impl Into<Bytes>) -> Result<Option<Record>> {
-        self.get_from(key.into(), Source::AnyReplica).await
+        self.traced("get", self.get_from(key.into(), Source::AnyReplica)).await
     }
 
     async fn get_from(&self, key: Bytes, source: Source<'_>) -> Result<Option<Record>> {
@@ -528,7 +539,7 @@ impl Client {
     /// - Otherwise, no node returned a usable response. If [`happened`](error::Error::happened) returns `Unknown`, each
     ///   operation may have happened, or may still happen. If it returns `No`, none did.
     pub async fn batch_write(&self, ops: &[Write]) -> Result<Vec<Result<Outcome>>> {
-        batch::write(self, ops).await
+        self.traced("batch", batch::write(self, ops)).await
     }
 
     /// Reads several keys, and returns one result per key, in the same order. The result for a missing key is `None`.
@@ -542,7 +553,7 @@ impl Client {
     ///   invalid, there are more than 4096 keys, or the keys exceed 3 MiB in total.
     /// - Otherwise, no node returned a usable response.
     pub async fn batch_get(&self, keys: &[Bytes]) -> Result<Vec<Result<Option<Record>>>> {
-        batch::get(self, keys, Source::Leader).await
+        self.traced("get_many", batch::get(self, keys, Source::Leader)).await
     }
 
     fn caller(&self) -> Caller<'_> {

@@ -9,11 +9,11 @@ use rushkv_protocol::error::{Error, Reason, Result};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::{Client, Event, EventKind, Keys, Record, Update, Watch};
+use crate::{Client, Event, EventKind, Keys, Record, Update, Watch, WatchOptions};
 
 type Records = BTreeMap<Bytes, Record>;
 
-/// A local copy of some records that stays current. It never shows a part of a transaction. Clones share one watch.
+/// A local copy of some records that stays current. It shows the writes of a transaction to one tag together. Clones share one watch.
 #[derive(Debug, Clone)]
 pub struct LiveMap {
     state: watch::Receiver<State>,
@@ -24,6 +24,8 @@ pub struct LiveMap {
 struct State {
     records: Arc<Records>,
     staleness: Option<Error>,
+    /// The number of changes to the other fields.
+    version: u64,
 }
 
 impl Client {
@@ -43,19 +45,37 @@ impl Client {
     ///
     /// Fails if the first copy can't be made, because the cluster is unavailable or the user may not read the keys.
     pub async fn live_map(&self, keys: Keys) -> Result<LiveMap> {
-        let (sender, state) = watch::channel(State::default());
-        let mut task = JoinSet::new();
-        task.spawn(follow(self.watch(keys).await?, sender));
-        let mut map = LiveMap { state, _task: Arc::new(task) };
-        map.changed().await?;
-        while let Some(error) = map.staleness() {
-            tokio::time::timeout(self.timeout, map.changed()).await.map_err(|_| error)??;
-        }
-        Ok(map)
+        let first_copy = async {
+            let mut map = LiveMap::new(self.untraced().watch(keys).await?, None);
+            map.changed().await?;
+            while let Some(error) = map.staleness() {
+                tokio::time::timeout(self.timeout, map.changed()).await.map_err(|_| error)??;
+            }
+            Ok(map)
+        };
+        self.traced("live_map", first_copy).await
+    }
+
+    /// Like [`live_map`](Client::live_map), but does not wait for the cluster. Until its first copy is complete, the map is
+    /// [stale](LiveMap::staleness), and has the records of an earlier [snapshot](LiveMap::snapshot). Must be called within a Tokio runtime.
+    pub fn live_map_from(&self, keys: Keys, earlier: Arc<BTreeMap<Bytes, Record>>) -> LiveMap {
+        LiveMap::new(self.spawn_watch(keys, WatchOptions::default()), Some(earlier))
     }
 }
 
 impl LiveMap {
+    fn new(watch: Watch, earlier: Option<Arc<Records>>) -> LiveMap {
+        let staleness = earlier
+            .is_some()
+            .then(|| Error::new(Reason::Unavailable, "the map has not reached the cluster yet"));
+        let is_awaited = earlier.is_none();
+        let (sender, state) =
+            watch::channel(State { records: earlier.unwrap_or_default(), staleness, version: 0 });
+        let mut task = JoinSet::new();
+        task.spawn(follow(watch, sender, is_awaited));
+        LiveMap { state, _task: Arc::new(task) }
+    }
+
     /// Returns the record of a key, as of its last put. Touches are not followed.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Record> {
         self.state.borrow().records.get(key.as_ref()).cloned()
@@ -72,6 +92,11 @@ impl LiveMap {
         self.state.borrow().staleness.clone()
     }
 
+    /// Returns a number that increases whenever the records or the [staleness](LiveMap::staleness) change.
+    pub fn version(&self) -> u64 {
+        self.state.borrow().version
+    }
+
     /// Waits until the records or the [staleness](LiveMap::staleness) have changed since this method last returned.
     ///
     /// # Errors
@@ -83,24 +108,24 @@ impl LiveMap {
     }
 }
 
-async fn follow(mut watch: Watch, state: watch::Sender<State>) {
+/// `is_awaited` says whether [`Client::live_map`] is waiting for the first copy.
+async fn follow(mut watch: Watch, state: watch::Sender<State>, mut is_awaited: bool) {
     // A copy stays invisible until it is complete.
     let mut incomplete = Some(Records::new());
-    let mut is_first = true;
-    let set_stale = |error| state.send_modify(|state| state.staleness = Some(error));
+    let set_stale = |error| modify(&state, |state| state.staleness = Some(error));
     while let Some(update) = watch.next().await {
         match (update, &mut incomplete) {
             (Ok(Update::Events(events)), Some(records)) => {
                 apply(events, records);
                 // After an interruption, `live_map` only keeps waiting for the first copy while that makes progress.
-                state.send_if_modified(|state| is_first && state.staleness.is_some());
+                state.send_if_modified(|state| is_awaited && state.staleness.is_some());
             }
             (Ok(Update::Events(events)), None) => {
-                state.send_modify(|state| apply(events, Arc::make_mut(&mut state.records)))
+                modify(&state, |state| apply(events, Arc::make_mut(&mut state.records)))
             }
-            (Ok(Update::Synced), _) => state.send_modify(|state| {
+            (Ok(Update::Synced), _) => modify(&state, |state| {
                 state.staleness = None;
-                is_first = false;
+                is_awaited = false;
                 if let Some(records) = incomplete.take() {
                     state.records = Arc::new(records);
                 }
@@ -112,6 +137,13 @@ async fn follow(mut watch: Watch, state: watch::Sender<State>) {
             (Ok(Update::Stale(error)) | Err(error), _) => set_stale(error),
         }
     }
+}
+
+fn modify(state: &watch::Sender<State>, change: impl FnOnce(&mut State)) {
+    state.send_modify(|state| {
+        change(state);
+        state.version += 1;
+    });
 }
 
 fn apply(events: Vec<Event>, records: &mut Records) {

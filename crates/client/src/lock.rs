@@ -115,7 +115,8 @@ impl Client {
             .check()?;
 
         let terms = Terms { key: name.clone(), value, ttl, recovery: Recovery::Never };
-        let acquired = line::acquire(Contender { client: self, terms, has_id }, wait, on_wait);
+        let contender = Contender { client: &self.untraced(), terms, has_id };
+        let acquired = self.traced("lock", line::acquire(contender, wait, on_wait));
         match select(pin!(self.inner.leases.released.notified()), pin!(acquired)).await {
             Either::Left(_) => Err(Error::new(Reason::Unavailable, "the client has released all its locks")),
             Either::Right((lease, _)) => Ok(Lock { name, lease: lease? }),
@@ -202,13 +203,13 @@ impl Lock {
         !self.time_left().is_zero()
     }
 
-    /// Returns whether a renewal has found that the key was deleted or overwritten.
+    /// Returns whether the key is known to have been deleted or overwritten.
     pub fn was_taken_away(&self) -> bool {
         self.lease.is_gone()
     }
 
     /// Waits until the lock is no longer held: it could not be renewed, someone has deleted or overwritten the key, or it
-    /// was released.
+    /// was released. A holder that is connected learns of a deletion within a second.
     pub async fn lost(&self) {
         self.time_left_below(Duration::ZERO).await;
     }

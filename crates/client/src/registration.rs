@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use rushkv_protocol::error::{Error, Reason, Result};
 use tokio::time::timeout;
 
@@ -40,16 +41,15 @@ impl Client {
         ttl: Duration,
     ) -> Result<Registration> {
         let terms = Terms { key: key.into(), value: value.into(), ttl, recovery: Recovery::Rewrite };
-        let Ok(lease) =
-            timeout(self.timeout, Lease::acquire(self, terms, Start::Put(Precondition::None))).await
-        else {
+        let lease = timeout(self.timeout, Lease::acquire(self, terms, Start::Put(Precondition::None)));
+        let late = |_| {
             let message = format!(
                 "{}: no response to the registration before the deadline",
                 self.endpoints().join(", ")
             );
-            return Err(Error::new(Reason::OutcomeUnknown, message));
+            Err(Error::new(Reason::OutcomeUnknown, message))
         };
-        Ok(Registration { lease: lease? })
+        Ok(Registration { lease: self.traced("register", lease.unwrap_or_else(late)).await? })
     }
 }
 

@@ -80,13 +80,14 @@ impl Caller<'_> {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            let (error, next) =
-                progress.fail(self.judge_unreached(error, allowed, until, deadline), revisions);
+            let cause = self.judge_unreached(error, allowed, until, deadline);
+            let (error, next) = progress.fail(cause.clone(), revisions);
             if is_late_for_lock(&error, deadline - Instant::now())
                 || !pause(next, &mut backoff, deadline).await
             {
                 return Err(error);
             }
+            self.inner.retry_log.record(&cause);
         }
     }
 

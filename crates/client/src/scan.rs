@@ -26,9 +26,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Streaming;
+use tracing::Instrument as _;
 
 use super::call::{Kind, Rounds, may_retry, with_endpoint};
-use super::endpoints::{Endpoint, StreamSlot};
+use super::connections::StreamSlot;
+use super::endpoints::Endpoint;
 use super::{Client, Record, ScanOptions, Source, kv_client};
 
 /// If the application reads nothing for this long, the stream of a scan or a watch is closed until it does. Unread messages
@@ -62,7 +64,7 @@ impl Stream for Scan {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Record>>> {
         if let Some((reader, sender)) = self.reader.take().map(|boxed| *boxed) {
-            self.task.spawn(reader.run(sender));
+            self.task.spawn(reader.run(sender).in_current_span());
         }
         while !self.has_ended {
             if let Some(record) = self.page.next() {
@@ -164,7 +166,7 @@ impl Reader {
                 let missing = &self.request.skip_partitions;
                 return if missing.is_empty() { Ok(None) } else { Err(missing_partitions(missing)) };
             }
-            self.next_page().await?;
+            self.client.clone().traced("scan", self.next_page()).await?;
         }
         let mut page = std::mem::take(&mut self.page);
         if let Some(remaining) = &mut self.remaining {
@@ -207,7 +209,7 @@ impl Reader {
             if was_silent && !has_left_silent_node && client.inner.pool.usable(slice::from_ref(&endpoint)) > 0
             {
                 has_left_silent_node = true;
-                endpoint.mark_unhealthy();
+                endpoint.fail(&failed.error);
                 deadline = Instant::now() + client.timeout;
             }
             if !missing.is_empty() {

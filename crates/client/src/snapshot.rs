@@ -40,7 +40,8 @@ impl Client {
             return invalid("the snapshot has no keys; name at least one range");
         }
         let send = |channel, request| async move { kv_client(channel).open_snapshot(request).await };
-        let (response, _) = self.caller().call(Kind::Read, &request, self.deadline(), send).await?;
+        let call = self.caller().call(Kind::Read, &request, self.deadline(), send);
+        let (response, _) = self.traced("snapshot", call).await?;
         Ok(Snapshot::new(self, response.snapshot, true))
     }
 
@@ -120,7 +121,8 @@ impl Snapshot {
     ///
     /// See [`Snapshot`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Record>> {
-        self.0.client.get_from(key.into(), Source::Snapshot(&self.0.id)).await
+        let Handle { client, id, .. } = &*self.0;
+        client.traced("get", client.get_from(key.into(), Source::Snapshot(id))).await
     }
 
     /// Reads up to 4096 keys. Returns their records in the same order, with `None` for a key that did not exist.
@@ -133,7 +135,12 @@ impl Snapshot {
         keys: impl IntoIterator<Item = impl Into<Bytes>>,
     ) -> Result<Vec<Option<Record>>> {
         let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
-        batch::get(&self.0.client, &keys, Source::Snapshot(&self.0.id)).await?.into_iter().collect()
+        let Handle { client, id, .. } = &*self.0;
+        client
+            .traced("get_many", batch::get(client, &keys, Source::Snapshot(id)))
+            .await?
+            .into_iter()
+            .collect()
     }
 
     /// Streams the records of a range, like [`Client::scan`]. The option `stale` is invalid.

@@ -10,7 +10,7 @@ use tonic::Request;
 
 use crate::call::{Kind, mismatched};
 use crate::safe_retries::Progress;
-use crate::{Client, Op, OpResult, Record, Txn, TxnOutcome, Write, kv_client};
+use crate::{Client, Op, OpResult, Record, Source, Txn, TxnOutcome, Write, kv_client};
 
 impl Client {
     /// Runs a transaction: all of its operations or none, at one instant. A failed condition is not an error.
@@ -26,6 +26,10 @@ impl Client {
     ///   returns more than 3 MiB.
     /// - [`OutcomeUnknown`](crate::error::Reason::OutcomeUnknown): it may have run, or may still run.
     pub async fn txn(&self, txn: Txn) -> Result<TxnOutcome> {
+        self.traced("txn", self.send_txn(txn)).await
+    }
+
+    async fn send_txn(&self, txn: Txn) -> Result<TxnOutcome> {
         txn.check()?;
         let (caller, hash, deadline) = (self.caller(), partitioning::hash(&txn.key()), self.deadline());
         let send = |channel, request: Request<(Txn, Attempt)>| async move {
@@ -64,10 +68,13 @@ impl Client {
     pub async fn get_and_touch(&self, key: impl Into<Bytes>, ttl: Duration) -> Result<Option<Record>> {
         let key: Bytes = key.into();
         let txn = Txn::default().then(Write::touch(key.clone(), ttl)).then(Op::Get(key.clone()));
-        match self.txn(txn).await?.results.and_then(|mut results| results.pop()) {
-            Some(OpResult::Get(record)) => Ok(record),
-            // The touch has happened, and only its results were lost.
-            _ => self.get(key).await,
-        }
+        let call = async {
+            match self.send_txn(txn).await?.results.and_then(|mut results| results.pop()) {
+                Some(OpResult::Get(record)) => Ok(record),
+                // The touch has happened, and only its results were lost.
+                _ => self.get_from(key, Source::Leader).await,
+            }
+        };
+        self.traced("get", call).await
     }
 }

@@ -18,9 +18,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Streaming;
+use tracing::{info, warn};
 
 use crate::call::{Kind, Rounds, backoff, may_retry, mismatched, with_endpoint};
-use crate::endpoints::{Endpoint, StreamSlot};
+use crate::connections::StreamSlot;
+use crate::endpoints::Endpoint;
 use crate::scan::UNREAD_MAX;
 use crate::{Client, Keys, Record, TIMEOUT_DEFAULT, WatchOptions, kv_client};
 
@@ -122,6 +124,15 @@ impl Client {
     /// The same errors as [`watch`](Client::watch).
     pub async fn watch_with(&self, keys: Keys, options: WatchOptions) -> Result<Watch> {
         keys.check()?;
+        // Otherwise, the present records or the position cover the time until the node has reached all partitions.
+        let needs_sync = options.changes_only && options.position.is_empty();
+        let mut watch = self.spawn_watch(keys, options);
+        self.traced("watch", watch.wait_for_start(needs_sync, self)).await?;
+        Ok(watch)
+    }
+
+    /// Returns a watch that has not started yet.
+    pub(crate) fn spawn_watch(&self, keys: Keys, options: WatchOptions) -> Watch {
         let Keys { start, end } = keys;
         let WatchOptions { position, changes_only, keys_only, touches } = options;
         let (sender, updates) = mpsc::channel(UPDATES_AHEAD);
@@ -137,8 +148,6 @@ impl Client {
             failure: None,
             task: JoinSet::new(),
         };
-        // Otherwise, the present records or the position cover the time until the node has reached all partitions.
-        let needs_sync = changes_only && position.is_empty();
         let request =
             v1::WatchRequest { start, end, position, changes_only, keys_only, touches, ..Default::default() };
         watch.task.spawn(
@@ -153,8 +162,7 @@ impl Client {
             }
             .run(),
         );
-        watch.wait_for_start(needs_sync, self).await?;
-        Ok(watch)
+        watch
     }
 }
 
@@ -201,11 +209,24 @@ impl Watch {
     /// - Any other error has ended the watch.
     pub async fn next_event(&mut self) -> Result<Event> {
         loop {
+            if let Some(event) = self.next_event_or_synced().await? {
+                return Ok(event);
+            }
+        }
+    }
+
+    /// Like [`next_event`](Watch::next_event), but returns `None` for each [`Update::Synced`].
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`next_event`](Watch::next_event).
+    pub async fn next_event_or_synced(&mut self) -> Result<Option<Event>> {
+        loop {
             if let Some(event) = self.events.pop_front() {
                 if self.events.is_empty() {
                     self.position = self.position_after_events.clone();
                 }
-                return Ok(event);
+                return Ok(Some(event));
             }
             let (update, position) = self.next_item_in_time().await?;
             match update.transpose()? {
@@ -216,7 +237,11 @@ impl Watch {
                     continue;
                 }
                 Some(Update::Stale(error)) => self.outage = Some((error, Instant::now() + self.patience)),
-                Some(Update::Synced) => self.outage = None,
+                Some(Update::Synced) => {
+                    self.position = position;
+                    self.outage = None;
+                    return Ok(None);
+                }
                 Some(Update::Reset) => {
                     self.position = position;
                     self.outage = None;
@@ -329,6 +354,7 @@ impl Reader {
                 Ok(()) => backoff.reset(),
                 Err(error) if may_retry(Kind::Read, &error) => {
                     if !self.is_stale {
+                        info!(start = %self.request.start.escape_ascii(), error = error.message, "watch was interrupted");
                         self.is_stale = true;
                         self.is_synced = false;
                         self.send(Some(Ok(Update::Stale(error)))).await;
@@ -359,6 +385,7 @@ impl Reader {
         // Another interruption before the watch has caught up is reported again.
         self.is_stale &= events.is_empty() && !self.owes_reset;
         if self.owes_reset {
+            warn!(start = %self.request.start.escape_ascii(), "watch was reset, because it has missed changes");
             self.owes_reset = false;
             self.is_synced = false;
             self.request.position = Bytes::new();

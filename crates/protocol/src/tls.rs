@@ -29,9 +29,10 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::Trust;
+use crate::address::HostPort;
 use crate::error::{Error, Reason, Result};
 use crate::rpc::TlsMismatch;
-use crate::rpc::dns::{Resolver, connector};
+use crate::rpc::dns::{Resolver, connector, resolve};
 
 type BoxError = Box<dyn StdError + Send + Sync>;
 
@@ -110,6 +111,20 @@ impl Tls {
     }
 }
 
+/// Returns the certificate, in DER, of the CA whose public key has this SHA-256 hash. It comes from a node that the CA has certified.
+pub async fn fetch_ca(address: &HostPort, ca_hash: [u8; 32]) -> Result<Vec<u8>> {
+    let fetched = async {
+        let tcp = TcpStream::connect(&*resolve(&address.host, address.port).await?).await?;
+        let connector = TlsConnector::from(Tls::pinned(ca_hash).config);
+        let connection =
+            connector.connect(server_name(&address.host)?, tcp).await.map_err(|error| explain(&error))?;
+        let chain = connection.get_ref().1.peer_certificates().unwrap_or_default();
+        let ca = chain.iter().skip(1).find(|certificate| has_key(certificate, &ca_hash));
+        Ok::<_, BoxError>(ca.ok_or("the node has not sent the certificate of its CA")?.to_vec())
+    };
+    fetched.await.map_err(|error| Error::new(Reason::Unavailable, format!("{address}: {error}")))
+}
+
 type ConfigBuilder = rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier>;
 
 /// Returns the settings with which nodes connect to each other, and the name that they ask for.
@@ -168,12 +183,10 @@ struct KeyHashVerifier {
     provider: Arc<CryptoProvider>,
 }
 
-impl KeyHashVerifier {
-    fn is_ca(&self, certificate: &CertificateDer<'_>) -> bool {
-        ParsedCertificate::try_from(certificate).is_ok_and(|certificate| {
-            digest(&SHA256, &certificate.subject_public_key_info()).as_ref() == self.hash.as_slice()
-        })
-    }
+fn has_key(certificate: &CertificateDer<'_>, hash: &[u8; 32]) -> bool {
+    ParsedCertificate::try_from(certificate).is_ok_and(|certificate| {
+        digest(&SHA256, &certificate.subject_public_key_info()).as_ref() == hash.as_slice()
+    })
 }
 
 impl ServerCertVerifier for KeyHashVerifier {
@@ -186,7 +199,7 @@ impl ServerCertVerifier for KeyHashVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         // Anyone can send the CA's certificate, so the standard verifier then checks the whole chain.
-        let ca = intermediates.iter().find(|certificate| self.is_ca(certificate));
+        let ca = intermediates.iter().find(|certificate| has_key(certificate, &self.hash));
         let mut cas = RootCertStore::empty();
         cas.add(ca.ok_or(CertificateError::UnknownIssuer)?.clone())?;
         WebPkiServerVerifier::builder_with_provider(Arc::new(cas), self.provider.clone())

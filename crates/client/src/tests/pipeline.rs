@@ -142,7 +142,7 @@ async fn calls_on_a_pipeline_time_out() {
     let client = super::with_revision(client_with_pipeline(&fake).await);
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!(error.reason, Reason::OutcomeUnknown, "{error:?}");
-    assert_eq!(client.inner.pool.all()[0].pipelined_calls(), 1, "the call counts until its response");
+    assert!(!client.inner.pool.all()[0].has_pipeline(), "a connection that stays silent is replaced");
     assert_eq!(client.get("k").await.unwrap(), None, "other calls still work");
 }
 

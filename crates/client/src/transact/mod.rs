@@ -48,7 +48,14 @@ impl Client {
     /// - [`PreconditionFailed`](Reason::PreconditionFailed): other clients kept changing the keys until the timeout, or a
     ///   [required](Transaction::require) condition does not hold.
     /// - All errors that [`txn`](Client::txn) can return.
-    pub async fn transact<T, F>(&self, mut body: impl FnMut(Transaction) -> F) -> Result<T>
+    pub async fn transact<T, F>(&self, body: impl FnMut(Transaction) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        self.traced("transact", self.untraced().run_until_final(body)).await
+    }
+
+    async fn run_until_final<T, F>(&self, mut body: impl FnMut(Transaction) -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {

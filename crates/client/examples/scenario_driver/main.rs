@@ -1,5 +1,8 @@
 //! Runs the requests of the scenarios that all client libraries share. `clients/scenarios/README.md` describes them.
 
+mod journal;
+mod options;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +12,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use rushkv_client::error::{Error, Happened, Reason, Result};
 use rushkv_client::{
-    Client, Keys, Lock, LockOptions, PutOptions, Record, Registration, ScanOptions, Snapshot, Transaction,
-    WATCH_RESET, Watch, WatchOptions, Write,
+    Client, Keys, LiveMap, Lock, LockOptions, PutOptions, Record, Registration, ScanOptions, Snapshot,
+    Transaction, WATCH_RESET, Watch, WatchOptions, Write,
 };
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -20,7 +23,9 @@ const LOST: &str = "lost";
 
 enum Handle {
     Scan(tokio::sync::Mutex<BoxStream<'static, Result<Record>>>),
-    Watch(Box<tokio::sync::Mutex<Watch>>),
+    /// The flag says whether to report that it is synced.
+    Watch(Box<tokio::sync::Mutex<Watch>>, bool),
+    LiveMap(LiveMap),
     Snapshot(Snapshot),
     Lock(Lock),
     Registration(Registration),
@@ -30,6 +35,7 @@ type Handles = Mutex<HashMap<i64, Arc<Handle>>>;
 
 #[tokio::main]
 async fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
+    journal::install();
     let mut builder = Client::builder().endpoint(&std::env::var("RUSHKV_URL")?);
     if let Some(file) = std::env::var_os("RUSHKV_TOKEN_FILE") {
         builder = builder.token_file(file);
@@ -60,6 +66,10 @@ impl Request {
         self.0[name].as_str().unwrap_or_default().to_string()
     }
 
+    fn flag(&self, name: &str) -> bool {
+        self.0[name] == true
+    }
+
     /// Rust has no negative durations, so these become 0.
     fn time(&self, name: &str) -> Option<Duration> {
         self.0[name].as_f64().map(|seconds| Duration::from_secs_f64(seconds.max(0.0)))
@@ -73,6 +83,20 @@ async fn run(client: &Client, request: &Request, handles: &Handles) -> Result<Va
     let handle =
         if op == "close" { handles.lock().remove(&number) } else { handles.lock().get(&number).cloned() };
     match (op.as_str(), handle.as_deref()) {
+        ("write", _) => drop(client.write(options::write(&request.0["write"])).await?),
+        ("batch", _) => return options::batch(client, request).await,
+        ("txn", _) => return options::txn(client, request).await,
+        ("record", _) => return options::record(client, request).await,
+        ("get_many", _) => return options::get_many(client, request).await,
+        ("list", _) => return options::list(client, request).await,
+        ("live_map", _) => {
+            keep(Handle::LiveMap(client.live_map(Keys::prefix(request.text("prefix"))).await?))
+        }
+        ("lookup", Some(Handle::LiveMap(map))) => {
+            return Ok(json!(map.get(key).map(|record| text(&record.value))));
+        }
+        ("logs", _) => return Ok(json!(*journal::LOGS.lock())),
+        ("calls", _) => return Ok(json!(*journal::CALLS.lock())),
         ("snapshot", _) => {
             keep(Handle::Snapshot(client.snapshot([Keys::prefix(request.text("prefix"))]).await?))
         }
@@ -100,21 +124,31 @@ async fn run(client: &Client, request: &Request, handles: &Handles) -> Result<Va
             return Ok(json!(scan.lock().await.as_mut().try_collect::<Vec<_>>().await?.len()));
         }
         ("watch", _) => {
-            let mut options =
-                WatchOptions { changes_only: request.0["changes_only"] == true, ..WatchOptions::default() };
+            let mut options = WatchOptions {
+                changes_only: request.flag("changes_only"),
+                keys_only: request.flag("keys_only"),
+                touches: request.flag("touches"),
+                ..WatchOptions::default()
+            };
             let earlier =
                 request.0["position_of"].as_i64().and_then(|number| handles.lock().get(&number).cloned());
-            if let Some(Handle::Watch(earlier)) = earlier.as_deref() {
+            if let Some(Handle::Watch(earlier, _)) = earlier.as_deref() {
                 options.position = earlier.lock().await.position();
             }
             let watch = client.watch_with(Keys::prefix(request.text("prefix")), options).await?;
-            keep(Handle::Watch(Box::new(watch.into())));
+            keep(Handle::Watch(Box::new(watch.into()), request.flag("synced")));
             if request.0["then_put"].is_string() {
                 client.put(request.text("then_put"), "").await?;
             }
         }
-        ("next", Some(Handle::Watch(watch))) => {
-            let event = watch.lock().await.next_event().await?;
+        ("next", Some(Handle::Watch(watch, reports_synced))) => {
+            let mut watch = watch.lock().await;
+            let event = if *reports_synced {
+                watch.next_event_or_synced().await?
+            } else {
+                Some(watch.next_event().await?)
+            };
+            let Some(event) = event else { return Ok(json!(["synced", "", ""])) };
             let kind = format!("{:?}", event.kind).to_lowercase();
             return Ok(json!([kind, text(&event.record.key), text(&event.record.value)]));
         }
@@ -138,7 +172,7 @@ async fn run(client: &Client, request: &Request, handles: &Handles) -> Result<Va
             lock.release().await.map_err(|error| error.with(LOST, true))?
         }
         ("close", Some(Handle::Registration(key))) => key.close().await?,
-        ("close", Some(Handle::Watch(_))) => {}
+        ("close", Some(Handle::Watch(..))) => {}
         _ => return Err(Error::new(Reason::Unimplemented, format!("unknown request {}", request.0))),
     }
     Ok(Value::Null)
