@@ -1,9 +1,16 @@
 //! All that depends on the operating system. The portable variants are for development on macOS.
 
+use std::collections::BTreeSet;
+use std::io;
+use std::os::fd::{FromRawFd as _, RawFd};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+
 #[cfg(target_os = "linux")]
 pub use linux::*;
 #[cfg(not(target_os = "linux"))]
 pub use portable::*;
+use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::Pid;
 
 pub struct Process {
@@ -23,6 +30,33 @@ pub fn is_ignored(signal: i32) -> bool {
     }
 }
 
+/// Takes over a socket that the parent has left open, and keeps it from the children of this process. Call this before
+/// anything else opens a file.
+#[allow(unsafe_code)] // the descriptor is open, and nothing else in this process knows it
+pub fn inherited_socket(descriptor: RawFd) -> io::Result<UnixStream> {
+    if descriptor <= libc::STDERR_FILENO || unsafe { libc::fcntl(descriptor, libc::F_GETFD) } < 0 {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    let socket = unsafe { UnixStream::from_raw_fd(descriptor) };
+    fcntl_setfd(&socket, FdFlags::CLOEXEC)?;
+    Ok(socket)
+}
+
+/// Returns a path that starts this program. The one in `/proc` also works after an upgrade has replaced the file.
+pub fn this_program() -> io::Result<PathBuf> {
+    let link = Path::new("/proc/self/exe");
+    if link.exists() {
+        return Ok(link.into());
+    }
+    std::env::current_exe().or_else(|error| std::env::args_os().next().map(PathBuf::from).ok_or(error))
+}
+
+/// Returns the [`descendants`] of this process. If the system does not list them, it returns only the command.
+pub fn processes_of(command: Pid, others: &BTreeSet<i32>) -> Vec<Pid> {
+    let found: Vec<Pid> = descendants(others).iter().map(|process| process.pid).collect();
+    if found.is_empty() { vec![command] } else { found }
+}
+
 #[cfg(target_os = "linux")]
 mod linux {
     use std::collections::BTreeSet;
@@ -37,21 +71,29 @@ mod linux {
 
     use super::Process;
 
-    /// Makes this process adopt the orphans of a command, and makes the command end with this process.
-    pub fn bind_to_this_process(command: &mut Command) -> io::Result<()> {
-        let tool = Some(getpid());
-        set_child_subreaper(tool)?;
-        // Without this, the command would continue without a lock if this process were killed.
+    /// Sets the name that `ps` shows and `pkill` matches.
+    pub fn set_process_name(name: &str) {
+        // Without `/proc`, neither of them works.
+        let _ = fs::write("/proc/self/comm", name);
+    }
+
+    /// Makes this process the parent of each descendant that loses its own.
+    pub fn adopt_orphans() -> io::Result<()> {
+        Ok(set_child_subreaper(Some(getpid()))?)
+    }
+
+    /// Makes a command receive SIGKILL when the calling thread ends.
+    pub fn end_with_this_process(command: &mut Command) {
+        let parent = Some(getpid());
         #[allow(unsafe_code)]
         // The function only makes system calls, which are allowed between fork and exec.
         unsafe {
             command.pre_exec(move || {
                 set_parent_process_death_signal(Some(Signal::KILL))?;
                 // The kernel does not send the signal if the parent died before the call above.
-                if getppid() == tool { Ok(()) } else { Err(Errno::SRCH.into()) }
+                if getppid() == parent { Ok(()) } else { Err(Errno::SRCH.into()) }
             });
         }
-        Ok(())
     }
 
     /// Returns the id of a process's parent in `/proc`, and its own ids from the outermost namespace to its own.
@@ -98,10 +140,14 @@ mod portable {
 
     use super::{Pid, Process};
 
-    /// Other systems can do neither. `docs/reference/limits.md` has the consequences.
-    pub fn bind_to_this_process(_: &mut Command) -> io::Result<()> {
+    // Other systems can do none of these three. `docs/reference/limits.md` has the consequences.
+    pub fn set_process_name(_: &str) {}
+
+    pub fn adopt_orphans() -> io::Result<()> {
         Ok(())
     }
+
+    pub fn end_with_this_process(_: &mut Command) {}
 
     pub fn descendants(others: &BTreeSet<i32>) -> Vec<Process> {
         let all = list().unwrap_or_default();
@@ -154,7 +200,9 @@ mod tests {
                 .args(["-c", "sh -c 'echo $$; read line'; true"])
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped());
-            portable::bind_to_this_process(&mut command).unwrap();
+            portable::set_process_name("test");
+            portable::adopt_orphans().unwrap();
+            portable::end_with_this_process(&mut command);
             let mut child = command.spawn().unwrap();
             let line = BufReader::new(child.stdout.take().unwrap()).lines().next().unwrap().unwrap();
             let ids = [child.id().cast_signed(), line.parse().unwrap()];

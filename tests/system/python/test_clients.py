@@ -3,11 +3,12 @@
 import os
 import pty
 import re
+import select
 import subprocess
 
 import pytest
 
-from harness import REPO, SecuredCluster, binary, cli, node_modules, run
+from harness import REPO, WAIT_MAX, SecuredCluster, binary, cli, node_modules, run
 
 NODE_EXAMPLE = ["node", "examples/node/main.js"]
 
@@ -34,6 +35,50 @@ def test_openssl_verifies_the_certificate_and_the_address_of_each_node(cluster, 
 def test_rushkv_cli_needs_only_the_url_that_rushkvctl_user_add_prints(cluster):
     for words in (["put", "key", "value"], ["get", "key"], ["delete", "key"]):
         cli(*words, env={"RUSHKV_URL": cluster.url})
+
+
+def test_one_command_turns_the_url_into_what_curl_and_node_js_need(cluster, scratch):
+    cluster.nodes[0].stop()
+    directory = scratch / 'it\'s "new"'
+    script = """eval "$("$0" credentials "$1")"; unset RUSHKV_URL
+        node examples/node/main.js
+        curl -sS -K "$1/curlrc" "https://${RUSHKV_SERVER##*,}/v1/value?key=app/score" """
+    env = {"RUSHKV_URL": cluster.url, "NODE_PATH": str(node_modules(REPO / "examples/node")), "no_proxy": "*"}
+    done = run(["bash", "-ec", script, binary("rushkv-cli"), directory], env=env)
+    assert done.stdout == "the score is 1\n1" and cluster.token not in done.stderr
+    assert {path.name: path.stat().st_mode & 0o777 for path in directory.iterdir()} == dict.fromkeys(
+        ["ca.pem", "curlrc", "token"], 0o600
+    )
+
+    for wrong in (
+        re.sub("ca=.*", "ca=" + 64 * "0", cluster.url),
+        cluster.url.replace(cluster.token, "rushkv-token-" + 64 * "0"),
+    ):
+        assert cli("credentials", scratch / "wrong", env={"RUSHKV_URL": wrong}, ok=None).returncode != 0
+    assert not (scratch / "wrong").exists()
+
+
+def test_the_prompt_explains_surprises(node, scratch):
+    pid, terminal = pty.fork()
+    if pid == 0:
+        os.execvp("env", ["env", "--default-signal", "TERM=dumb", f"XDG_STATE_HOME={scratch}", *node.cli_argv()])
+
+    def answer(typed, end=b"rushkv> "):
+        os.write(terminal, typed)
+        seen = b""
+        while end not in seen:
+            assert select.select([terminal], [], [], WAIT_MAX)[0], seen
+            seen += os.read(terminal, 4096)
+        return seen.decode()
+
+    answer(b"")
+    assert "quotes" in answer(b'put user:1 "a b"\n') and "--ttl" in answer(b"put user:2 a EX 60\n")
+    assert "no pattern" in answer(b"scan user:*\n") and "hint" not in answer(b"scan user:\n")
+    assert "no pattern" in answer(b"watch user:*\n", b"synced")
+    assert "outcome" not in answer(b"\x03")
+    os.write(terminal, b"exit\n")
+    assert os.waitpid(pid, 0)[1] == 0
+    os.close(terminal)
 
 
 def test_watches_over_grpc_and_http_end_when_their_user_loses_the_right_to_read(cluster):

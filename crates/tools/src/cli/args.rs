@@ -27,6 +27,11 @@ pub const SYNONYMS: &terminal::Synonyms = &[
     ("getex", "get --touch TIME KEY"),
     ("multi", "txn --then OPERATION --then OPERATION"),
     ("subscribe", "watch PREFIX"),
+    ("EX", "put --ttl TIME KEY VALUE"),
+    ("PX", "put --ttl TIME KEY VALUE"),
+    ("NX", "put --if-absent KEY VALUE"),
+    ("XX", "put --if-exists KEY VALUE"),
+    ("MATCH", "scan PREFIX, without *"),
     ("--if-version", "--if-match ETAG; get -o json prints the ETag"),
 ];
 
@@ -73,6 +78,10 @@ const SNAPSHOT_EXAMPLES: &str = r"Example:
   rushkv-cli scan account/ --snapshot $id
   rushkv-cli get total --snapshot $id
   rushkv-cli snapshot --close $id";
+
+const CREDENTIALS_EXAMPLES: &str = r#"Example:
+  eval "$(rushkv-cli credentials ~/.rushkv)"
+  curl -K ~/.rushkv/curlrc "https://${RUSHKV_SERVER%%,*}/v1/value?key=app/greeting""#;
 
 /// Read and write data in a RushKV cluster; import, export and benchmark it
 #[derive(Debug, Clone, Parser)]
@@ -201,6 +210,12 @@ pub enum Command {
     /// The data is written to a new file that only you can read, which is renamed to FILE when it is complete. If the
     /// export fails, FILE is unchanged. A killed export leaves a file FILE.*.partial behind.
     Export(Export),
+    /// Write the files that curl or Node.js need to connect, from $RUSHKV_URL
+    ///
+    /// Checks the URL, and writes ca.pem, token and curlrc, which only you can read. Prints the variables RUSHKV_SERVER,
+    /// RUSHKV_CA_FILE and RUSHKV_TOKEN_FILE for a shell.
+    #[command(after_help = CREDENTIALS_EXAMPLES)]
+    Credentials(Credentials),
 }
 
 impl Command {
@@ -211,7 +226,19 @@ impl Command {
             Put(_) | Get(_) | Exists(_) | Touch(_) | Ttl(_) | Incr(_) | Persist(_) => true,
             Delete(delete) => delete.prefix.is_none(),
             Txn(_) | Snapshot(_) | Watch(_) | Lock(_) | Scan(_) | Cluster | Stats | Bench(_) | Import(_)
-            | Export(_) => false,
+            | Export(_) | Credentials(_) => false,
+        }
+    }
+
+    /// Returns whether an interrupted command may have changed keys.
+    pub fn may_write(&self) -> bool {
+        use Command::*;
+        match self {
+            Put(_) | Delete(_) | Touch(_) | Incr(_) | Persist(_) | Txn(_) | Lock(_) | Bench(_)
+            | Import(_) => true,
+            Get(get) => get.touch.is_some(),
+            Exists(_) | Ttl(_) | Snapshot(_) | Watch(_) | Scan(_) | Cluster | Stats | Export(_)
+            | Credentials(_) => false,
         }
     }
 
@@ -562,6 +589,9 @@ pub struct Import {
     /// With --format etcd, leave out the keys that have a lease or are too large, instead of failing
     #[arg(long)]
     pub skip_unsupported: bool,
+    /// With --format etcd, accept a file in which all values are empty, as after etcdctl get --keys-only
+    #[arg(long)]
+    pub allow_empty_values: bool,
     /// Continue an interrupted import of the same file
     #[arg(long)]
     pub resume: bool,
@@ -598,6 +628,12 @@ pub struct Export {
     /// Replace the file if it exists
     #[arg(long)]
     pub force: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, ClapArgs)]
+pub struct Credentials {
+    /// The directory for the files; it is created if necessary
+    pub dir: PathBuf,
 }
 
 #[cfg(test)]

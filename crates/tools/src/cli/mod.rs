@@ -9,6 +9,7 @@ pub mod bench;
 mod commands;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
+mod hints;
 mod prompt;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -32,6 +33,10 @@ pub fn command() -> clap::Command {
 
 /// Runs the program with the arguments of the process.
 pub fn main() -> ExitCode {
+    let mut args = std::env::args_os();
+    if args.next().is_some_and(|name| name == commands::guard::NAME) {
+        return commands::guard::main(args);
+    }
     signals::init();
     ExitCode::from(run(std::env::args_os().collect(), Printer::stdio()))
 }
@@ -138,6 +143,7 @@ impl Session {
         if self.is_stdin_batch && command.reads_stdin() {
             return Err(Fault::Usage("stdin contains the commands of the batch; use a file".into()));
         }
+        let hint = if let Command::Put(put) = &command { hints::of_put(put, !self.is_batch) } else { None };
         let exit = match command {
             Command::Get(args) => commands::data::get(self, args).await?,
             Command::Delete(Delete { prefix: Some(prefix), yes, .. }) => {
@@ -160,7 +166,12 @@ impl Session {
             Command::Bench(args) => bench::run(self, args).await?,
             Command::Import(args) => commands::import::run(self, args).await?,
             Command::Export(args) => commands::export::run(self, args).await?,
+            Command::Credentials(args) => commands::credentials::run(self, args).await?,
         };
+        if let Some(hint) = hint {
+            self.printer.flush()?;
+            self.printer.message(&hint);
+        }
         self.printer.finish(exit)
     }
 

@@ -13,7 +13,7 @@ use rustyline::validate::Validator;
 use rustyline::{Config, Context, Editor, Helper};
 
 use super::Session;
-use super::batch::line::HELP;
+use super::batch::line::{HELP, Line, parse};
 use crate::terminal::signals::{self, Listener};
 use crate::terminal::{Fault, Outcome};
 
@@ -75,7 +75,8 @@ pub(super) async fn run(session: &mut Session) -> Outcome {
                 if signals::take_received() != Some(signal_hook::consts::SIGINT) {
                     return Err(Fault::Signal(number));
                 }
-                session.printer.message("interrupted; the outcome of a write is unknown");
+                let may_write = matches!(parse(&line), Ok(Some(Line::Run(command))) if command.may_write());
+                session.printer.message(if may_write { "interrupted; the outcome of a write is unknown" } else { "interrupted" });
                 Some(0)
             }
             exit = session.line(&line) => exit?,
@@ -207,7 +208,7 @@ mod tests {
         for (name, arguments) in commands() {
             // Use the placeholders as arguments, and omit flags.
             let words = arguments.split('[').next().unwrap_or_default().replace("TIME", "30s");
-            let parsed = crate::cli::batch::line::parse(&format!("{name} {words}"));
+            let parsed = parse(&format!("{name} {words}"));
             assert!(matches!(parsed, Ok(Some(_))), "{name} {words}: {parsed:?}");
         }
     }

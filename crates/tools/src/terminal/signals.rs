@@ -62,6 +62,13 @@ pub fn init() {
     }
 }
 
+/// Lets no signal end or stop this process. Unlike ignored signals, they have their default effect in its children.
+pub fn disregard_all() {
+    for group in [&INTERRUPT_GROUP, &OTHER_GROUP] {
+        group.is_idle.store(false, Ordering::SeqCst);
+    }
+}
+
 /// Returns the signal that has interrupted the last command, if there was one.
 pub fn take_received() -> Option<i32> {
     Some(RECEIVED.swap(0, Ordering::Relaxed)).filter(|number| *number != 0)

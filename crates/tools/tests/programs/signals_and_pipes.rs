@@ -96,6 +96,28 @@ async fn a_signal_ends_all_descendants_and_the_batch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn no_process_outlives_a_tool_that_is_killed() {
+    let fake = Fake::start().await;
+    let orphan = "(setsid sleep 600 &); echo; sleep 600; true";
+    // This process receives SIGTERM when the command has ended, and has a long time until SIGKILL.
+    let straggler = "trap '' TERM; (while kill -0 $$ 2> /dev/null; do sleep 0.01; done; echo; sleep 600) &";
+    for (name, script) in [("first", orphan), ("second", straggler)] {
+        let mut tool = start(&fake, &["lock", "--ttl", "1h", name, "--", "sh", "-c", script]);
+        wait_until_started(&mut tool);
+        tool.kill().unwrap();
+        // This returns when all processes that have inherited the pipes have ended.
+        tool.wait_with_output().unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_ends_with_its_guard() {
+    let fake = Fake::start().await;
+    let tool = start(&fake, &["lock", "l", "--", "sh", "-c", "sleep 600 & kill -9 $PPID; wait"]);
+    assert_eq!((finish(tool).0, keys(&fake)), (128 + 9, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn no_command_reads_the_rest_of_its_batch() {
     let fake = Fake::start().await;
     let mut tool = start(&fake, &[]);

@@ -317,6 +317,7 @@ Commands:
   bench, benchmark     measure latency         (bench --help)
   import FILE          import keys from a file (import --help)
   export FILE          save keys to a file     (export --help)
+  credentials DIR      write the files that curl needs for a secured cluster
   help, h              show this help
   exit, quit, q        exit
 

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use serde_json::{Map, Value, json};
 
-use crate::cli::Session;
 use crate::cli::args::{Exists, Get, Scan, Ttl};
+use crate::cli::{Session, hints};
 use crate::terminal::text::{escape, format_ttl, insert_bytes, milliseconds};
 use crate::terminal::{Fault, Format, Outcome, Printer};
 use rushkv_client::error::Reason;
@@ -90,7 +90,12 @@ pub(in crate::cli) async fn ttl(session: &mut Session, ttl: Ttl) -> Outcome {
 
 pub(in crate::cli) async fn scan(session: &mut Session, scan: Scan) -> Outcome {
     let is_stale = scan.stale;
-    let outcome = print_records(session, scan).await;
+    let prefix = scan.prefix.clone().or(scan.positional.clone()).map(bytes);
+    let mut is_empty = true;
+    let outcome = print_records(session, scan, &mut is_empty).await;
+    if is_empty && outcome.is_ok() {
+        hints::after_no_match(prefix.as_deref(), &mut session.printer);
+    }
     if is_stale {
         // Report the stale read after the records, because the terminal may show only the last ones. If this flush
         // fails, so does the one at the end of the command.
@@ -100,7 +105,7 @@ pub(in crate::cli) async fn scan(session: &mut Session, scan: Scan) -> Outcome {
     outcome
 }
 
-async fn print_records(session: &mut Session, scan: Scan) -> Outcome {
+async fn print_records(session: &mut Session, scan: Scan, is_empty: &mut bool) -> Outcome {
     let keys_only = scan.keys_only;
     if scan.print0 && session.printer.format() == Format::Json {
         return Err(Fault::Usage("--print0 can't be used with -o json".into()));
@@ -109,10 +114,11 @@ async fn print_records(session: &mut Session, scan: Scan) -> Outcome {
         (keys(scan.prefix.or(scan.positional), scan.start, scan.end), scan.stale);
     let options =
         ScanOptions { start, end, limit: scan.limit, keys_only, reverse: scan.reverse, stale: is_stale };
-    let mut records = match scan.snapshot {
+    let records = match scan.snapshot {
         Some(id) => session.client.snapshot_with_id(id)?.scan(options).boxed(),
         None => session.client.scan(options).boxed(),
     };
+    let mut records = records.inspect(|_| *is_empty = false);
     let printer = &mut session.printer;
     if scan.print0 {
         while let Some(record) = records.next().await {

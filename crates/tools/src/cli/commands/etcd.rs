@@ -38,6 +38,11 @@ struct KeyValue {
     lease: i64,
 }
 
+/// Returns whether the first line of a file looks like that of `etcdctl -w json`.
+pub(super) fn is_start_of_response(line: &[u8]) -> bool {
+    line.starts_with(br#"{"header":"#)
+}
+
 /// Writes a line for each key that RushKV can store as it is. Passes each other key to `reject`, with the reason.
 pub(super) fn convert(
     input: impl Read,
@@ -100,7 +105,9 @@ impl<'de> Visitor<'de> for Response<'_> {
             match name.as_str() {
                 "kvs" => fields.next_value_seed(List(&mut *self.0))?,
                 "count" => count = fields.next_value()?,
-                _ => drop(fields.next_value::<IgnoredAny>()?),
+                "header" | "more" => drop(fields.next_value::<IgnoredAny>()?),
+                // The output of other commands has a header, too, and would look like an empty range.
+                other => return Err(de::Error::custom(format!("unknown field {other:?}"))),
             }
         }
         if has_header { Ok(count) } else { Err(de::Error::missing_field("header")) }
@@ -168,7 +175,10 @@ mod tests {
             (r#"{"header":{},"kvs":[{"key":"YQ=="}"#, "EOF"),
             (r#"{"header":{}}{"header":{}}"#, "trailing"),
             (r#"{"header":{},"kvs":[{"key":"?"}],"count":1}"#, "not Base64"),
-            (r#"{"key":"k","value":"v"}"#, "header"),
+            (r#"{"key":"k","value":"v"}"#, "unknown field"),
+            (r#"{"header":{},"members":[{"ID":1}]}"#, "members"),
+            (r#"{"header":{},"deleted":2}"#, "deleted"),
+            ("{}", "header"),
             ("", "EOF"),
         ] {
             assert!(run(input).unwrap_err().contains(problem), "{input}");

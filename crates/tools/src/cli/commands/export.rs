@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::data::bytes;
 use super::{framing, jsonl};
-use crate::cli::Session;
 use crate::cli::args::Export;
+use crate::cli::{Session, hints};
 use crate::files::Output;
 use crate::terminal::signals::Listener;
 use crate::terminal::text::unix_ms;
@@ -49,6 +49,9 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Export) -> Outcome 
     let seconds = started.elapsed().as_secs_f64();
     let rate = count as f64 / seconds.max(0.001);
     session.printer.message(&format!("{count} keys read in {seconds:.1} s ({rate:.0}/s)"));
+    if count == 0 && result.is_ok() {
+        hints::after_no_match(args.prefix.map(bytes).as_deref(), &mut session.printer);
+    }
     if session.printer.format() == Format::Json {
         session.printer.json(
             &json!({ "read": count, "complete": result.is_ok(), "duration_ms": (seconds * 1000.0) as u64 }),
@@ -59,7 +62,11 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Export) -> Outcome 
 
 async fn to_stdout(session: &mut Session, args: Export) -> Outcome {
     let Session { client, printer, .. } = session;
-    let copied = copy(client, &args, &ProgressBar::hidden(), &mut 0, |line| printer.data(line)).await;
+    let mut count = 0;
+    let copied = copy(client, &args, &ProgressBar::hidden(), &mut count, |line| printer.data(line)).await;
+    if count == 0 && copied.is_ok() {
+        hints::after_no_match(args.prefix.map(bytes).as_deref(), printer);
+    }
     match copied.and_then(|()| printer.flush()) {
         // Unlike the output of a scan, a part of an export is useless.
         Err(Fault::Pipe) => Ok(EXIT_PIPE),

@@ -64,8 +64,9 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
     let metadata = file.metadata().map_err(opening)?;
     if args.format == ImportFormat::Etcd {
         file = convert_from_etcd(session, file, &args)?;
-    } else if args.skip_unsupported {
-        return Err(Fault::Usage("--skip-unsupported needs --format etcd".into()));
+    } else if args.skip_unsupported || args.allow_empty_values {
+        let flag = if args.skip_unsupported { "--skip-unsupported" } else { "--allow-empty-values" };
+        return Err(Fault::Usage(format!("{flag} needs --format etcd")));
     }
     if args.dry_run {
         return dry_run(session, file, &args.file);
@@ -182,8 +183,11 @@ fn convert_from_etcd(session: &mut Session, input: File, args: &Import) -> Resul
             )));
         }
     }
-    if summary.converted > 0 && !summary.has_values {
-        printer.message("all values are empty, as they would be after etcdctl get --keys-only");
+    if summary.converted > 0 && !summary.has_values && !args.allow_empty_values {
+        return Err(Fault::Usage(format!(
+            "{name}: all values are empty, as after etcdctl get --keys-only; nothing was written; save the keys again \
+             without that flag, or add --allow-empty-values"
+        )));
     }
     if summary.converted == 0 {
         // An empty file would look like the output of a command that has failed.
@@ -254,6 +258,9 @@ impl Lines {
                     .map_err(|why| Fault::Usage(format!("{}: {why}", self.file.display())));
             }
             self.end = Position { offset: self.end.offset + len, lines: self.end.lines + 1 };
+            if self.end.lines == 1 && etcd::is_start_of_response(&self.line) {
+                return Err(self.invalid("this looks like the output of etcdctl; add --format etcd"));
+            }
             if len == limit && !self.line.ends_with(b"\n") {
                 return Err(self.invalid(&format!("the line is too long; the limit is {limit} bytes")));
             }

@@ -12,6 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::data::bytes;
+use super::guard::KILL_TIMEOUT;
 use super::process_tree::ProcessTree;
 use crate::cli::Session;
 use crate::cli::args::Lock as Args;
@@ -27,9 +28,6 @@ const END_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How often to check whether a command that waits for the terminal has been moved to the foreground.
 const TERMINAL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-
-/// How long to wait for processes after SIGKILL. Those that are left are stuck in the kernel, or belong to another user.
-const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long an interrupted waiter may take to leave the line.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -139,10 +137,11 @@ async fn hold(
                 forward(number, &tree);
             }
             () = lock.time_left_below(args.ttl / 3), if kill_at.is_none() => grace = Some(args.ttl / 3 - args.ttl / 20),
-            _ = children.recv(), if kill_at.is_none() => {
-                code = tree.reap();
-                grace = code.map(|_| args.ttl);
+            exit = tree.exit_code(), if kill_at.is_none() => {
+                code = Some(exit);
+                grace = Some(args.ttl);
             }
+            _ = children.recv() => tree.reap(),
             () = sleep(TERMINAL_CHECK_INTERVAL), if is_stopped => if is_foreground() {
                 is_stopped = false;
                 // Other programs in the same pipeline were stopped, too. They can only have ended since.

@@ -1,9 +1,11 @@
 //! Implements the commands of rushkv-cli, one per file, and their file formats.
 
+pub(super) mod credentials;
 pub(super) mod data;
 mod etcd;
 pub(super) mod export;
 mod framing;
+pub(super) mod guard;
 pub(super) mod import;
 pub(super) mod import_progress;
 pub(super) mod info;

@@ -10,7 +10,7 @@ use futures_util::TryStreamExt as _;
 use serde_json::json;
 use tempfile::SpooledTempFile;
 
-use crate::cli::Session;
+use crate::cli::{Session, hints};
 use crate::terminal::text::escape;
 use crate::terminal::{Fault, Format, Outcome};
 use rushkv_client::error::{Error, Reason};
@@ -28,7 +28,9 @@ pub(in crate::cli) async fn run(session: &mut Session, prefix: Bytes, is_confirm
     }
     let options = ScanOptions { keys_only: true, ..ScanOptions::prefix(prefix.clone()) };
     let mut count = Count::read(&session.client, options.clone()).await?;
-    if !is_confirmed && count.keys > 0 {
+    if count.keys == 0 {
+        hints::after_no_match(Some(&prefix), &mut session.printer);
+    } else if !is_confirmed {
         confirm(session, &format!("{} with prefix {}", keys(count.keys), escape(&prefix)))?;
     }
     let bar = session.printer.bar(Some(count.keys), "{pos}/{len} keys", "{pos} keys");

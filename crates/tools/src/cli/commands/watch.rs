@@ -10,7 +10,7 @@ use tokio::net::unix::pipe;
 
 use super::data::{bytes, key_object, keys, record_json, record_line};
 use super::position_file::PositionFile;
-use crate::cli::{Session, args};
+use crate::cli::{Session, args, hints};
 use crate::terminal::{Fault, Format, Outcome, Printer};
 use rushkv_client::{Event, EventKind, Keys, Update, WatchOptions};
 use rushkv_protocol::limits::check_key;
@@ -20,9 +20,12 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(in crate::cli) async fn run(session: &mut Session, args: args::Watch) -> Outcome {
     let args::Watch { changes_only, keys_only, touches, .. } = args;
+    let prefix = args.prefix.or(args.positional);
+    // A watch can start without any key, so only a pattern gets a hint, and only until a key has matched.
+    let mut pattern = prefix.clone().map(bytes).filter(|prefix| prefix.ends_with(b"*") && !changes_only);
     let keys = match args.key.map(bytes) {
         Some(key) => check_key(&key).map(|()| Keys::one(key))?,
-        None => keys(args.prefix.or(args.positional), args.start, args.end),
+        None => keys(prefix, args.start, args.end),
     };
     let mut file = args.position_file.map(PositionFile::open).transpose()?;
     let position = file.as_ref().map(PositionFile::position).unwrap_or_default();
@@ -51,6 +54,7 @@ pub(in crate::cli) async fn run(session: &mut Session, args: args::Watch) -> Out
         }
         match &update {
             Some(Update::Events(events)) => {
+                pattern = None;
                 // There is no position within an update.
                 let count = if file.is_some() { events.len() } else { events.len().min(left) };
                 for (at, event) in events.iter().enumerate().take(count) {
@@ -60,7 +64,10 @@ pub(in crate::cli) async fn run(session: &mut Session, args: args::Watch) -> Out
                 }
                 left = left.saturating_sub(count);
             }
-            Some(Update::Synced) => print_state("synced", printer)?,
+            Some(Update::Synced) => {
+                hints::after_no_match(pattern.take().as_deref(), printer);
+                print_state("synced", printer)?;
+            }
             Some(Update::Reset) => print_state("reset", printer)?,
             Some(Update::Stale(error)) => {
                 printer.message(&format!("resuming the watch: {error}"));
