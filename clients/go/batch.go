@@ -29,11 +29,13 @@ func (c *Client) Batch(ctx context.Context, ops ...Op) ([]BatchResult, error) {
 	if err != nil {
 		return nil, err
 	}
-	results := make([]BatchResult, len(ops))
-	for at, result := range c.pool.WriteBatch(ctx, writes) {
-		results[at] = BatchResult{outcomeOf(result.Outcome), publicError(result.Err)}
-	}
-	return results, summarize(results)
+	return observe(ctx, c, Call{Operation: "batch"}, func(c *Client) ([]BatchResult, error) {
+		results := make([]BatchResult, len(ops))
+		for at, result := range c.pool.WriteBatch(ctx, writes) {
+			results[at] = BatchResult{outcomeOf(result.Outcome), publicError(result.Err)}
+		}
+		return results, summarize(results)
+	})
 }
 
 // writesOf checks a batch before it is divided, so that no part of an invalid one is written.
@@ -103,9 +105,12 @@ func (c *Client) getMany(ctx context.Context, keys []string, snapshot string) ([
 		return nil, err
 	}
 
-	found, failure := c.pool.GetBatch(ctx, requested, snapshot)
-	if failure != nil {
-		return nil, publicError(failure)
+	found, err := observe(ctx, c, Call{Operation: "get_many"}, func(c *Client) ([]*v1.Record, error) {
+		found, failure := c.pool.GetBatch(ctx, requested, snapshot)
+		return found, publicError(failure)
+	})
+	if err != nil {
+		return nil, err
 	}
 	records := make([]*Record, len(found))
 	for at, record := range found {

@@ -15,6 +15,10 @@ type Client struct {
 	timeout time.Duration
 	leases  *leases
 	close   func() error
+
+	onCall func(context.Context, Call) func(error)
+	// unobserved is the same client without the hook.
+	unobserved *Client
 }
 
 // New returns a client. It connects with its first call, so New only fails with [ErrInvalidArgument].
@@ -30,7 +34,10 @@ func New(config Config) (*Client, error) {
 		defer cancel()
 		return c.leases.releaseAll(ctx)
 	})
-	return c, nil
+	c.unobserved = c
+	observed := *c
+	observed.onCall = config.OnCall
+	return &observed, nil
 }
 
 // Close releases all locks and registrations, and then ends all calls, watches and connections. Call it before the program

@@ -2,8 +2,10 @@ package rushkv
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"slices"
 	"strings"
@@ -34,6 +36,12 @@ type Config struct {
 	CAFile string
 	// Timeout limits each call whose context has no deadline, including its retries. The default is 5 seconds.
 	Timeout time.Duration
+	// Logger receives retries, unavailable nodes, interrupted watches and lost locks. While all is well, it receives nothing. The
+	// default is [slog.Default].
+	Logger *slog.Logger
+	// OnCall runs before each call that you make, and the function that it returns runs after it, with its error. Use it for traces
+	// and metrics. Retries, renewals and the reads of a transaction are no calls of their own.
+	OnCall func(ctx context.Context, call Call) (end func(error))
 }
 
 // Format prints the settings without the token, so that you can log them. Package fmt does not call it for an unexported field
@@ -86,7 +94,7 @@ func (c Config) resolve() (transport.Config, error) {
 	if err != nil {
 		return transport.Config{}, err
 	}
-	resolved := transport.Config{Addresses: cluster.Addresses, Timeout: cmp.Or(c.Timeout, defaultTimeout)}
+	resolved := transport.Config{Addresses: cluster.Addresses, Timeout: cmp.Or(c.Timeout, defaultTimeout), Logger: c.Logger}
 	if resolved.Credential, err = c.credential(cluster.Token); err != nil {
 		return transport.Config{}, err
 	}

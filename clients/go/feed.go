@@ -99,6 +99,7 @@ func (f *feed) run() {
 		default:
 			f.closeStream()
 			if !f.isInterrupted {
+				f.client.pool.Logger().Info("watch was interrupted", "start", string(f.request.Start), "error", err)
 				f.isInterrupted = true
 				f.isSynced = false
 				f.send(update{kind: interrupted, err: err})
@@ -131,6 +132,7 @@ func (f *feed) forward() error {
 		f.isInterrupted = false
 	}
 	if f.owesReset {
+		f.client.pool.Logger().Warn("watch was reset, because it has missed changes", "start", string(f.request.Start))
 		f.owesReset = false
 		f.isSynced = false
 		f.request.Position = nil

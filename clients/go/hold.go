@@ -17,6 +17,8 @@ type hold struct {
 	ttl time.Duration
 	// canReturn says whether the key can be held again after a loss.
 	canReturn bool
+	// onLoss runs in a goroutine of its own, unless it is nil.
+	onLoss func(isGone bool)
 
 	mu sync.Mutex
 	// period lasts while the key is held without interruption. It is nil before the first write.
@@ -59,6 +61,9 @@ func (h *hold) checkTime() time.Duration {
 	if left <= 0 || h.isGone {
 		h.losses++
 		h.endPeriod(ErrLockLost)
+		if h.onLoss != nil {
+			go h.onLoss(h.isGone)
+		}
 		return 0
 	}
 	return left

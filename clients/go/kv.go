@@ -21,20 +21,23 @@ func (c *Client) Get(ctx context.Context, key string, opts ...GetOption) (Record
 		if o.has(ofStale) {
 			return Record{}, invalid("WithTTL conflicts with WithStale; use only one of them")
 		}
-		return c.getAndTouch(ctx, key, o.ttl)
+		return observe(ctx, c, Call{"get", key}, func(c *Client) (Record, error) { return c.getAndTouch(ctx, key, o.ttl) })
 	}
 	return c.get(ctx, &v1.GetRequest{Key: []byte(key), Consistency: o.consistency()})
 }
 
 func (c *Client) get(ctx context.Context, get *v1.GetRequest) (Record, error) {
-	response, failure := c.pool.Do(ctx, &v1.PipelineRequest{Call: &v1.PipelineRequest_Get{Get: get}})
-	if failure != nil {
-		return Record{}, publicError(failure)
-	}
-	if response.GetGet().Record == nil {
-		return Record{}, notFound(string(get.Key))
-	}
-	return recordOf(response.GetGet().Record), nil
+	key := string(get.Key)
+	return observe(ctx, c, Call{"get", key}, func(c *Client) (Record, error) {
+		response, failure := c.pool.Do(ctx, &v1.PipelineRequest{Call: &v1.PipelineRequest_Get{Get: get}})
+		if failure != nil {
+			return Record{}, publicError(failure)
+		}
+		if response.GetGet().Record == nil {
+			return Record{}, notFound(key)
+		}
+		return recordOf(response.GetGet().Record), nil
+	})
 }
 
 func (c *Client) getAndTouch(ctx context.Context, key string, ttl time.Duration) (Record, error) {
@@ -53,24 +56,24 @@ func (c *Client) getAndTouch(ctx context.Context, key string, ttl time.Duration)
 // Put sets a key. Without [WithTTL] or [WithKeepTTL], the key never expires, even if it did before. The other options are
 // the preconditions [IfAbsent], [IfExists] and [IfETag].
 func (c *Client) Put(ctx context.Context, key, value string, opts ...PutOption) (Outcome, error) {
-	return c.write(ctx, OpPut(key, value, opts...))
+	return c.write(ctx, "put", OpPut(key, value, opts...))
 }
 
 // Delete deletes a key, and reports whether it existed. The options are [IfExists] and [IfETag].
 func (c *Client) Delete(ctx context.Context, key string, opts ...Precondition) (existed bool, err error) {
-	outcome, err := c.write(ctx, OpDelete(key, opts...))
+	outcome, err := c.write(ctx, "delete", OpDelete(key, opts...))
 	return outcome.Existed, err
 }
 
 // Touch makes a key expire after ttl, and reports whether it exists. The options are [IfExists] and [IfETag].
 func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration, opts ...Precondition) (exists bool, err error) {
-	outcome, err := c.write(ctx, OpTouch(key, ttl, opts...))
+	outcome, err := c.write(ctx, "touch", OpTouch(key, ttl, opts...))
 	return outcome.Existed, err
 }
 
 // Persist removes the time to live of a key, and reports whether it exists. The options are [IfExists] and [IfETag].
 func (c *Client) Persist(ctx context.Context, key string, opts ...Precondition) (exists bool, err error) {
-	outcome, err := c.write(ctx, OpPersist(key, opts...))
+	outcome, err := c.write(ctx, "persist", OpPersist(key, opts...))
 	return outcome.Existed, err
 }
 
@@ -79,17 +82,19 @@ func (c *Client) Persist(ctx context.Context, key string, opts ...Precondition) 
 //
 // It fails with [ErrConditionFailed] if the value is no integer, or if the sum does not fit into 64 bits.
 func (c *Client) Add(ctx context.Context, key string, delta int64, opts ...AddOption) (sum int64, err error) {
-	outcome, err := c.write(ctx, OpAdd(key, delta, opts...))
+	outcome, err := c.write(ctx, "add", OpAdd(key, delta, opts...))
 	return outcome.Sum, err
 }
 
-func (c *Client) write(ctx context.Context, op Op) (Outcome, error) {
+func (c *Client) write(ctx context.Context, operation string, op Op) (Outcome, error) {
 	if op.err != nil {
 		return Outcome{}, op.err
 	}
-	response, failure := c.pool.Do(ctx, op.asCall())
-	if failure != nil {
-		return Outcome{}, publicError(failure)
-	}
-	return outcomeOf(response), nil
+	return observe(ctx, c, Call{operation, op.key}, func(c *Client) (Outcome, error) {
+		response, failure := c.pool.Do(ctx, op.asCall())
+		if failure != nil {
+			return Outcome{}, publicError(failure)
+		}
+		return outcomeOf(response), nil
+	})
 }

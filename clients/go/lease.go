@@ -20,6 +20,9 @@ const (
 
 	// maxSlowRenewals is how many times a key is renewed after a slow write before the attempt fails.
 	maxSlowRenewals = 3
+
+	// watchDelay is when the holder of a lock starts to watch its key. Most locks are released sooner, and so cost no watch.
+	watchDelay = 250 * time.Millisecond
 )
 
 // recovery says whether a lease that was lost can be held again.
@@ -55,6 +58,9 @@ type lease struct {
 	// wanted ends when the key is to be deleted.
 	wanted     context.Context
 	markUnused context.CancelFunc
+
+	// doubt brings the next renewal forward.
+	doubt chan struct{}
 
 	// granted is closed after first or grantErr is set.
 	granted  chan struct{}
@@ -110,12 +116,14 @@ func (c *Client) acquireLease(ctx context.Context, t terms, start claim) (*lease
 		terms:   t,
 		client:  c,
 		hold:    hold{ttl: t.ttl.Truncate(time.Millisecond), canReturn: t.recovery != never},
+		doubt:   make(chan struct{}, 1),
 		granted: make(chan struct{}),
 		ended:   make(chan struct{}),
 	}
 	if err := transport.ErrorOf(ctx); err != nil {
 		return nil, publicError(&transport.Error{Reason: transport.Unavailable, Message: err.Error(), Cause: err})
 	}
+	l.hold.onLoss = l.logLoss
 	l.wanted, l.markUnused = context.WithCancel(context.Background())
 	if !c.leases.add(l) || !c.pool.Go(func() { l.run(start) }) {
 		return nil, closed("client")
@@ -171,6 +179,9 @@ func (l *lease) run(start claim) {
 	}
 
 	own := l.first
+	if l.recovery == never {
+		l.client.pool.Go(func() { l.watch(l.hold.context(), l.first) })
+	}
 	l.renewUntilLost(own)
 	for l.recovery == byRewrite && l.wanted.Err() == nil {
 		if rewritten, err := byPut(IfAbsent())(l); err == nil {
@@ -230,7 +241,7 @@ func (l *lease) confirm(own Outcome) error {
 func (l *lease) renewUntilLost(own Outcome) {
 	third := l.ttl / 3
 	// Renew the key after a third of its time to live, so that there is enough time to retry.
-	for l.timeToRenew() > 0 && transport.Sleep(l.wanted, max(l.hold.timeLeft()-2*third, min(minLeasePause, third))) {
+	for l.timeToRenew() > 0 && l.awaitRenewal(max(l.hold.timeLeft()-2*third, min(minLeasePause, third))) {
 		startedAt := clock.Now()
 		switch err := l.touch(l.wanted, own, min(l.timeToRenew(), defaultTimeout)); {
 		case err == nil:
@@ -241,6 +252,64 @@ func (l *lease) renewUntilLost(own Outcome) {
 			// Even a revoked permission may be restored before the key expires.
 			transport.Sleep(l.wanted, min(l.ttl/10, maxLeasePause))
 		}
+	}
+}
+
+// awaitRenewal returns false if the key is no longer wanted.
+func (l *lease) awaitRenewal(pause time.Duration) bool {
+	select {
+	case <-time.After(pause):
+	case <-l.doubt:
+	case <-l.wanted.Done():
+	}
+	return l.wanted.Err() == nil
+}
+
+// watch asks for a renewal whenever the key seems to have changed. Only that decides, because a watch can show an older state.
+func (l *lease) watch(held context.Context, own Outcome) {
+	if !transport.Sleep(held, watchDelay) {
+		return
+	}
+	select {
+	case l.client.leases.watches <- struct{}{}:
+		defer func() { <-l.client.leases.watches }()
+	case <-held.Done():
+		return
+	}
+	changes, err := l.client.startFeed(held, Key(l.key), options{given: ofKeysOnly})
+	if err != nil {
+		return
+	}
+	isOwn := false
+	for u := range changes.updates {
+		switch {
+		case len(u.events) > 0:
+			last := u.events[len(u.events)-1]
+			isOwn = last.Kind == EventPut && last.ETag == own.ETag
+		case u.kind == reset:
+			isOwn = false
+		case u.kind != synced:
+			continue
+		}
+		if !isOwn {
+			select {
+			case l.doubt <- struct{}{}:
+			default:
+			}
+		}
+	}
+}
+
+func (l *lease) logLoss(isGone bool) {
+	cause := "no renewal succeeded in time"
+	if isGone {
+		cause = "its key was deleted or overwritten, or has expired"
+	}
+	switch l.recovery {
+	case never:
+		l.client.pool.Logger().Warn("lock was lost", "key", l.key, "cause", cause)
+	case byRewrite:
+		l.client.pool.Logger().Warn("registration was lost", "key", l.key, "cause", cause)
 	}
 }
 

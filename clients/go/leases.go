@@ -8,18 +8,24 @@ import (
 	"sync"
 )
 
+// maxLockWatches is how many locks a client watches, so that they leave room for the watches of the application.
+const maxLockWatches = 128
+
 // leases contains the leases of a client whose goroutines are running.
 type leases struct {
 	// open ends when the client starts to close, which ends the waits for locks.
 	open       context.Context
 	markClosed context.CancelFunc
 
+	// watches has an element for each lock that is being watched.
+	watches chan struct{}
+
 	mu      sync.Mutex
 	running map[*lease]struct{}
 }
 
 func newLeases() *leases {
-	ls := &leases{running: map[*lease]struct{}{}}
+	ls := &leases{running: map[*lease]struct{}{}, watches: make(chan struct{}, maxLockWatches)}
 	ls.open, ls.markClosed = context.WithCancel(context.Background())
 	return ls
 }

@@ -26,6 +26,10 @@ type LiveMap struct {
 //
 // It returns when the first copy is complete, and fails if that makes no progress for [Config.Timeout].
 func (c *Client) LiveMap(ctx context.Context, keys Keys) (*LiveMap, error) {
+	return observe(ctx, c, Call{Operation: "live_map"}, func(c *Client) (*LiveMap, error) { return c.liveMap(ctx, keys) })
+}
+
+func (c *Client) liveMap(ctx context.Context, keys Keys) (*LiveMap, error) {
 	f, err := c.startFeed(ctx, keys, options{})
 	if err != nil {
 		return nil, err

@@ -28,14 +28,14 @@ type Lock struct {
 // A process can hang, and continue after it has lost its lock. So let your writes depend on [Lock.Condition], and send
 // [Lock.FencingToken] to other resources.
 func (c *Client) Lock(ctx context.Context, name string, opts ...LockOption) (*Lock, error) {
-	return c.lock(ctx, name, opts, (*waiter).acquire)
+	return observe(ctx, c, Call{"lock", name}, func(c *Client) (*Lock, error) { return c.lock(ctx, name, opts, (*waiter).acquire) })
 }
 
 // TryLock is like [Client.Lock], but fails with [ErrLockTaken] instead of waiting. It has the deadline of other calls.
 func (c *Client) TryLock(ctx context.Context, name string, opts ...LockOption) (*Lock, error) {
 	ctx, cancel := c.limit(ctx)
 	defer cancel()
-	return c.lock(ctx, name, opts, (*waiter).arrive)
+	return observe(ctx, c, Call{"lock", name}, func(c *Client) (*Lock, error) { return c.lock(ctx, name, opts, (*waiter).arrive) })
 }
 
 func (c *Client) lock(ctx context.Context, name string, opts []LockOption, get func(*waiter, context.Context) (*lease, error)) (*Lock, error) {
@@ -120,7 +120,7 @@ func lockTaken(format string, args ...any) error {
 }
 
 // Context returns a context that ends when the lock is released or lost. After a loss, its cause is [ErrLockLost]. Use it for
-// the work that the lock protects.
+// the work that the lock protects. A holder that is connected learns of a deletion within a second.
 func (l *Lock) Context() context.Context {
 	return l.lease.hold.context()
 }

@@ -25,7 +25,7 @@ func (c *Client) Register(ctx context.Context, key, value string, opts ...TTLOpt
 	}
 	ctx, cancel := c.limit(ctx)
 	defer cancel()
-	l, err := c.acquireLease(ctx, t, byPut())
+	l, err := observe(ctx, c, Call{"register", key}, func(c *Client) (*lease, error) { return c.acquireLease(ctx, t, byPut()) })
 	if err != nil {
 		return nil, err
 	}

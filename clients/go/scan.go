@@ -88,9 +88,12 @@ func (c *Client) newScan(ctx context.Context, keys Keys, o options) *scan {
 func (s *scan) run(yield func(Record) bool) error {
 	defer s.closeStream()
 	for {
-		page, err := s.nextPage()
+		page, err := observe(s.ctx, s.client, Call{Operation: "scan"}, func(*Client) (*v1.ScanResponse, error) {
+			page, failure := s.nextPage()
+			return page, publicError(failure)
+		})
 		if err != nil {
-			return publicError(err)
+			return err
 		}
 		records := page.Records[:min(len(page.Records), s.remaining)]
 		if !s.deliver(records, yield) {

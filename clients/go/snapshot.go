@@ -34,11 +34,13 @@ func (c *Client) Snapshot(ctx context.Context, ranges ...Keys) (*Snapshot, error
 		}
 		request.Ranges = append(request.Ranges, &v1.KeyRange{Start: []byte(keys.start), End: []byte(keys.end)})
 	}
-	var response v1.OpenSnapshotResponse
-	if failure := c.pool.Read(ctx, v1.Kv_OpenSnapshot_FullMethodName, request, &response); failure != nil {
-		return nil, publicError(failure)
-	}
-	return &Snapshot{client: c, id: response.Snapshot}, nil
+	return observe(ctx, c, Call{Operation: "snapshot"}, func(*Client) (*Snapshot, error) {
+		var response v1.OpenSnapshotResponse
+		if failure := c.pool.Read(ctx, v1.Kv_OpenSnapshot_FullMethodName, request, &response); failure != nil {
+			return nil, publicError(failure)
+		}
+		return &Snapshot{client: c, id: response.Snapshot}, nil
+	})
 }
 
 // TransactReadOnly runs a function on a snapshot of some ranges. Unlike that of [Client.Transact], it can read any number of keys,

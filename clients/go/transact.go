@@ -24,6 +24,11 @@ var pauseRuns = [...]time.Duration{1, 4, 16}
 //
 // The error is [ErrConditionFailed] if others kept changing the keys until the deadline, which covers all runs.
 func (c *Client) Transact(ctx context.Context, body func(tx *Tx) error) error {
+	_, err := observe(ctx, c, Call{Operation: "transact"}, func(c *Client) (any, error) { return nil, c.transact(ctx, body) })
+	return err
+}
+
+func (c *Client) transact(ctx context.Context, body func(tx *Tx) error) error {
 	ctx, cancel := c.limit(ctx)
 	defer cancel()
 	deadline, _ := ctx.Deadline()

@@ -114,9 +114,12 @@ func (t Txn) Commit() (TxnResponse, error) {
 	if err != nil {
 		return TxnResponse{}, err
 	}
-	response, failure := t.client.pool.Do(t.ctx, &v1.PipelineRequest{Call: &v1.PipelineRequest_Txn{Txn: request}})
-	if failure != nil {
-		return TxnResponse{}, publicError(failure)
+	response, err := observe(t.ctx, t.client, Call{Operation: "txn"}, func(c *Client) (*v1.PipelineResponse, error) {
+		response, failure := c.pool.Do(t.ctx, &v1.PipelineRequest{Call: &v1.PipelineRequest_Txn{Txn: request}})
+		return response, publicError(failure)
+	})
+	if err != nil {
+		return TxnResponse{}, err
 	}
 
 	ran := response.GetTxn()

@@ -84,6 +84,10 @@ func (c *Client) Watch(ctx context.Context, keys Keys, opts ...WatchOption) (*Wa
 	if err != nil {
 		return nil, err
 	}
+	return observe(ctx, c, Call{Operation: "watch"}, func(c *Client) (*Watcher, error) { return c.watch(ctx, keys, o) })
+}
+
+func (c *Client) watch(ctx context.Context, keys Keys, o options) (*Watcher, error) {
 	f, err := c.startFeed(ctx, keys, o)
 	if err != nil {
 		return nil, err

@@ -193,15 +193,19 @@ func (c *call) observe(a attempt, forwarded hint, err *Error) {
 	switch {
 	case err == nil || err.isResponse:
 		a.node.responses.Add(1)
-		a.node.setHealthy(err == nil || err.Reason != ShuttingDown && err.Reason != WrongCluster)
+		if err != nil && (err.Reason == ShuttingDown || err.Reason == WrongCluster) {
+			a.node.fail(err)
+		} else {
+			a.node.setHealthy(true)
+		}
 		if err == nil {
 			a.cluster.recordResponse()
 			c.pool.config.Credential.wasAccepted.Store(true)
 		}
 	case !err.isTimeout():
-		a.node.setHealthy(false)
+		a.node.fail(err)
 	case time.Since(a.started) >= minAttempt:
-		a.node.setHealthy(false)
+		a.node.fail(err)
 		if a.node.responses.Load() == a.responses {
 			a.node.reconnect()
 		}
@@ -236,6 +240,9 @@ func (c *call) tryElsewhere(a attempt, err *Error) {
 }
 
 func (c *call) record(err *Error) {
+	if c.interruption() == nil {
+		c.pool.logRetry(err)
+	}
 	if c.failure == nil || !err.isTimeout() {
 		c.failure = err
 	}

@@ -149,6 +149,7 @@ func (p *Pool) adopt(id string, members []*node) {
 	}
 	if previous := p.cluster.Swap(newCluster(id)); previous != nil {
 		close(previous.isLeft)
+		p.Logger().Warn("moving to another cluster, because no node serves the previous one", "cluster_id", id)
 	} else if p.learnsNodes {
 		p.Go(p.followTopology)
 	}

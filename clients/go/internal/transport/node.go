@@ -36,6 +36,8 @@ type node struct {
 
 	// Calls skip a node until it has passed a check.
 	isHealthy atomic.Bool
+	// isLogged says whether the log says that the node is unavailable.
+	isLogged atomic.Bool
 	// responses counts the attempts that the node has answered.
 	responses atomic.Uint64
 
@@ -194,7 +196,18 @@ func (n *node) check() {
 	})
 }
 
+// fail marks the node as unhealthy because of a call. Checks log nothing, since the client may have no route to a learned node.
+func (n *node) fail(err *Error) {
+	n.setHealthy(false)
+	if n.pool.ctx.Err() == nil && !n.isLogged.Swap(true) {
+		n.pool.Logger().Warn("node is unavailable", "node", n.address, "error", err.Message)
+	}
+}
+
 func (n *node) setHealthy(isHealthy bool) {
+	if isHealthy && n.isLogged.Load() && n.isLogged.Swap(false) {
+		n.pool.Logger().Info("node is available again", "node", n.address)
+	}
 	if isHealthy && n.isHealthy.Load() {
 		return
 	}

@@ -6,6 +6,7 @@ package transport
 
 import (
 	"context"
+	"log/slog"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -27,6 +28,8 @@ type Config struct {
 	Credential  *Credential
 	// Timeout limits the calls whose context has no deadline.
 	Timeout time.Duration
+	// Logger is nil for the default one.
+	Logger *slog.Logger
 }
 
 // Pool contains the configured nodes of a client, and those that it has learned from the cluster.
@@ -54,6 +57,8 @@ type Pool struct {
 	discovery discovery
 	// newerTopology receives the hints that show the routing table to be outdated.
 	newerTopology chan hint
+
+	retryLog retryLog
 }
 
 // NewPool returns a pool that connects with its first call.

@@ -99,7 +99,7 @@ func (s *Stream) Receive(message proto.Message, timeout time.Duration) (bool, *E
 	if !isAbandoned {
 		s.node.pool.avoid(s.node)
 		if !failure.isResponse {
-			s.node.setHealthy(false)
+			s.node.fail(failure)
 		}
 	}
 	return false, failure

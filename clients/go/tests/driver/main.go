@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"iter"
 	"log"
+	"log/slog"
 	"os"
 	"strconv"
 	"sync"
@@ -34,25 +35,42 @@ type request struct {
 	ChangesOnly               bool     `json:"changes_only"`
 	PositionOf                *int     `json:"position_of"`
 	ThenPut                   string   `json:"then_put"`
+
+	Write                           write
+	Then, Otherwise                 []write
+	When                            [][]string
+	Keys                            []string
+	Start, End                      string
+	Limit                           int
+	Stale, Reverse, Touches, Synced bool
+	KeysOnly                        bool `json:"keys_only"`
 }
 
 // pausedScan returns the next record of a scan.
 type pausedScan func() (rushkv.Record, error, bool)
 
 type driver struct {
-	kv      *rushkv.Client
-	handles sync.Map
+	kv          *rushkv.Client
+	handles     sync.Map
+	logs, calls journal
 }
 
 func main() {
 	// Contexts carry the timeouts of calls. This one remains for the start of watches, and for each wait of a scan.
 	slack, _ := strconv.Atoi(os.Getenv("RUSHKV_SLACK"))
-	kv, err := rushkv.New(rushkv.Config{Timeout: time.Duration(max(slack, 2)) * 5 * time.Second})
+	d := &driver{}
+	slog.SetDefault(slog.New(&d.logs))
+	// slog.SetDefault has redirected this, too.
+	log.SetOutput(os.Stderr)
+	onCall := func(_ context.Context, call rushkv.Call) func(error) {
+		return func(error) { d.calls.add(call.Operation) }
+	}
+	kv, err := rushkv.New(rushkv.Config{Timeout: time.Duration(max(slack, 2)) * 5 * time.Second, OnCall: onCall})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer kv.Close()
-	d := &driver{kv: kv}
+	d.kv = kv
 	var writing sync.Mutex
 	input, output := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
 	for input.More() {
@@ -91,6 +109,31 @@ func (d *driver) respond(r request) map[string]any {
 func (d *driver) run(ctx context.Context, r request) (any, error) {
 	handle, _ := d.handles.Load(r.Handle)
 	switch r.Op {
+	case "write":
+		return nil, d.write(ctx, r.Write)
+	case "batch":
+		return d.batch(ctx, r)
+	case "txn":
+		return d.txn(ctx, r)
+	case "record":
+		return d.record(ctx, r)
+	case "get_many":
+		return d.getMany(ctx, r)
+	case "list":
+		return d.list(ctx, r)
+	case "live_map":
+		liveMap, err := d.kv.LiveMap(context.Background(), rushkv.Prefix(r.Prefix))
+		d.handles.Store(r.Handle, liveMap)
+		return nil, err
+	case "lookup":
+		if record, ok := handle.(*rushkv.LiveMap).Get(r.Key); ok {
+			return string(record.Value), nil
+		}
+		return nil, nil
+	case "logs":
+		return d.logs.all(), nil
+	case "calls":
+		return d.calls.all(), nil
 	case "snapshot":
 		snapshot, err := d.kv.Snapshot(ctx, rushkv.Prefix(r.Prefix))
 		d.handles.Store(r.Handle, snapshot)
@@ -221,6 +264,15 @@ func (d *driver) watch(ctx context.Context, r request) error {
 	var opts []rushkv.WatchOption
 	if r.ChangesOnly {
 		opts = append(opts, rushkv.WithChangesOnly())
+	}
+	if r.KeysOnly {
+		opts = append(opts, rushkv.WithKeysOnly())
+	}
+	if r.Touches {
+		opts = append(opts, rushkv.WithTouches())
+	}
+	if r.Synced {
+		opts = append(opts, rushkv.WithSynced())
 	}
 	if r.PositionOf != nil {
 		earlier, _ := d.handles.Load(*r.PositionOf)
