@@ -13,34 +13,48 @@ import rushkv
 KEY_BYTES_MAX = 4096
 VALUE_BYTES_MAX = 1024 * 1024
 BATCH_BYTES = 1024 * 1024
+TTL_MS_MAX = 1000 * 365 * 86_400 * 1000
 
-# One script is one instant, so a value and its time to live belong together. Large values stay where they are.
-READ = f"""
-local kind = redis.call("TYPE", KEYS[1]).ok
-if kind ~= "string" then return {{kind}} end
-if #KEYS[1] == 0 or #KEYS[1] > {KEY_BYTES_MAX} or redis.call("STRLEN", KEYS[1]) > {VALUE_BYTES_MAX} then return {{"wrong size"}} end
-return {{kind, redis.call("GET", KEYS[1]), redis.call("PTTL", KEYS[1])}}
-"""
+
+def read(source, keys, *commands):
+    """Return each key with the results of these commands. A user who may only read can run neither scripts nor MULTI."""
+    reads = source.pipeline(transaction=False)
+    for key in keys:
+        for command in commands:
+            reads.execute_command(command, key)
+    results = reads.execute(raise_on_error=False)
+    for result in results:
+        if isinstance(result, Exception) and not str(result).startswith("WRONGTYPE"):
+            raise result
+    return zip(keys, *(results[at :: len(commands)] for at in range(len(commands))))
 
 
 def copy(source, target):
     """Return how many keys were copied, and how many of each kind were left out."""
-    read, copied, left_out, cursor = source.register_script(READ), 0, collections.Counter(), None
+    copied, left_out, cursor = 0, collections.Counter(), None
+
+    def leave_out(key, reason):
+        print(f"left out {key[:100]!r}: {reason}", file=sys.stderr)
+        left_out[reason] += 1
+
     while cursor != 0:
         cursor, keys = source.scan(cursor or 0, count=200)
-        reads = source.pipeline(transaction=False)
-        for key in keys:
-            read(keys=[key], client=reads)
-        puts, size = [], 0
-        for key, (kind, *found) in zip(keys, reads.execute()):
-            if found:
-                value, ttl_ms = found
-                # -1 means that the key does not expire.
-                puts.append(rushkv.Put(key, value, ttl=None if ttl_ms < 0 else max(ttl_ms, 1) / 1000))
-                size += len(key) + len(value)
+        # Large values stay where they are.
+        fitting = []
+        for key, kind, length in read(source, keys, "TYPE", "STRLEN"):
+            if kind == b"string" and 0 < len(key) <= KEY_BYTES_MAX and length <= VALUE_BYTES_MAX:
+                fitting.append(key)
             # "none" means that the key has expired or was deleted since the scan.
             elif kind != b"none":
-                left_out[kind.decode()] += 1
+                leave_out(key, "wrong size" if kind == b"string" else kind.decode())
+        puts, size = [], 0
+        for key, value, ttl_ms in read(source, fitting, "GET", "PTTL"):
+            if ttl_ms > TTL_MS_MAX:
+                leave_out(key, "expires in more than 1000 years")
+            # -2 means that the key is gone, and -1 that it does not expire.
+            elif value is not None and ttl_ms != -2:
+                puts.append(rushkv.Put(key, value, ttl=None if ttl_ms < 0 else max(ttl_ms, 1) / 1000))
+                size += len(key) + len(value)
             if size >= BATCH_BYTES or len(puts) == 1000:
                 copied, puts, size = copied + len(target.batch(puts)), [], 0
         copied += len(target.batch(puts))
@@ -52,7 +66,7 @@ def main():
         sys.exit("usage: copy_from_redis.py redis://HOST:PORT/DATABASE")
     try:
         copied, left_out = copy(redis.from_url(sys.argv[1]), rushkv.connect(timeout=60))
-    except (redis.RedisError, rushkv.Error, ValueError) as error:
+    except (redis.RedisError, rushkv.Error, TypeError, ValueError) as error:
         sys.exit(f"the copy is incomplete: {error}")
     print(f"copied: {copied}")
     for kind, count in sorted(left_out.items()):

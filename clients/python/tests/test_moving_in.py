@@ -38,6 +38,12 @@ def test_from_etcd(proxied, tmp_path):
             etcdctl put leased x --lease "$(etcdctl lease grant 600 | cut -d ' ' -f 2)" """
         run(["bash", "-ec", fill], env=env)
         run(["bash", "-ec", "etcdctl get nothing -w json | rushkv-cli import --format etcd -"], env=env)
+        for mistake, hint in [
+            ("etcdctl get text --keys-only -w json | rushkv-cli import --format etcd -", "--allow-empty-values"),
+            ("etcdctl member list -w json | rushkv-cli import --format etcd -", "members"),
+            ("etcdctl get text -w json | rushkv-cli import -", "--format etcd"),
+        ]:
+            assert hint in run(["bash", "-c", mistake], env=env, ok=(2,)).stderr
         refused = run(first, env=env, cwd=tmp_path, ok=(2,)).stderr
     assert (
         "leased: it has a lease" in refused and "large: the value is 1200000 bytes" in refused and list(kv.scan()) == []
@@ -60,8 +66,12 @@ def test_from_redis(proxied, tmp_path):
         source.mset(strings | {b"": b"no key", b"huge": bytes(2**20 + 1)})
         source.expire("7", 1000)
         source.hset("hash", "field", "value")
-        argv = [sys.executable, "examples/copy_from_redis.py", f"redis://127.0.0.1:{port}/0"]
+        source.set("timestamp as ttl", "x", ex=1_800_000_000_000)
+        source.execute_command("ACL SETUSER reader on >word ~* +@read +@connection")
+        argv = [sys.executable, "examples/copy_from_redis.py", f"redis://reader:word@127.0.0.1:{port}/0"]
         done = run(argv, env={"RUSHKV_URL": proxied.url}, ok=(3,), timeout=2 * WAIT_MAX)
-    assert done.stdout == "copied: 5006\nleft out (hash): 1\nleft out (wrong size): 2\n"
+    left_out = ["(expires in more than 1000 years): 1", "(hash): 1", "(wrong size): 2"]
+    assert done.stdout.splitlines() == ["copied: 5006", *(f"left out {kind}" for kind in left_out)]
+    assert "timestamp as ttl" in done.stderr
     assert {record.key: record.value for record in kv.scan()} == strings
     assert 500 < kv.get_record("7").ttl <= 1001 and kv.get_record("8").ttl is None and kv.add("8") == 9
