@@ -25,13 +25,14 @@ use crate::values::{self, EventFields, Fallible, exception};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 #[pyclass(frozen)]
+#[derive(Clone)]
 pub struct Client {
     connections: Arc<Connections>,
     timeout: Duration,
 }
 
 impl Client {
-    fn of_this_process(&self) -> PyResult<kv::Client> {
+    pub fn of_this_process(&self) -> PyResult<kv::Client> {
         let client = self.connections.client().map_err(|error| PyValueError::new_err(error.message))?;
         Ok(client.with_timeout(self.timeout))
     }
@@ -152,7 +153,9 @@ impl Client {
     }
 
     fn live_map(&self, range: Range) -> PyResult<Call> {
-        self.call(|client| async move { client.live_map(keys(range)).await.map(LiveMap::new) })
+        let owner = self.clone();
+        let keys = keys(range);
+        self.call(|client| async move { Ok(LiveMap::new(owner, keys.clone(), client.live_map(keys).await?)) })
     }
 
     fn lock(&self, name: Bytes, value: Option<Bytes>, ttl: u64, wait: Option<u64>) -> PyResult<Call> {
@@ -178,7 +181,7 @@ impl Client {
 async fn next_event(watch: &mut Watch) -> Result<(Option<EventFields>, Option<Bytes>)> {
     let before = watch.position();
     loop {
-        let event = timeout(PROGRESS_INTERVAL, watch.next_event()).await.ok().transpose()?;
+        let event = timeout(PROGRESS_INTERVAL, watch.next_event_or_synced()).await.ok().transpose()?;
         let position = Some(watch.position()).filter(|after| *after != before);
         if event.is_some() || position.is_some() {
             return Ok((event.map(values::event), position));

@@ -10,6 +10,7 @@ use pyo3::prelude::*;
 use rushkv_client::error::Result;
 use rushkv_client::{Builder, Client};
 
+use crate::live_map;
 use crate::process::{self, Local};
 
 /// How long the exit waits for a cluster that does not respond. The keys then expire.
@@ -63,7 +64,14 @@ pub fn before_fork() {
             *connections.builder.lock() = client.to_builder();
         }
     }
+    live_map::before_fork();
     process::pause();
+}
+
+#[pyfunction]
+pub fn after_fork() {
+    live_map::after_fork();
+    process::resume();
 }
 
 /// Arranges for all locks and registrations to be released once the interpreter has ended. Until then, other handlers of `atexit`

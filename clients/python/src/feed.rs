@@ -1,4 +1,4 @@
-//! A stream for Python: a scan, a watch, or the changes of a live map.
+//! A stream for Python: a scan or a watch.
 //!
 //! Waiting for items and taking them are separate steps. A wait that is cancelled therefore swallows nothing.
 

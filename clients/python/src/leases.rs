@@ -1,9 +1,10 @@
 //! Locks and registrations. In a forked child, they count as not held, and releasing them does nothing.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pyo3::prelude::*;
+use pyo3::types::PyTuple;
 use rushkv_client as kv;
 use tokio::time::timeout;
 
@@ -21,6 +22,8 @@ fn wait_for(limit: Option<u64>, lost: impl Future<Output = ()> + Send + 'static)
 #[pyclass(frozen)]
 pub struct Lock {
     lock: Local<Arc<kv::Lock>>,
+    /// Whether the lock was still held when its holder was done with it.
+    was_held: OnceLock<bool>,
     #[pyo3(get)]
     fencing_token: u64,
     #[pyo3(get)]
@@ -31,7 +34,7 @@ impl Lock {
     pub fn new(lock: kv::Lock) -> Lock {
         let fencing_token = lock.fencing_token();
         let condition = Condition(lock.condition());
-        Lock { lock: Local::new(Arc::new(lock)), fencing_token, condition }
+        Lock { lock: Local::new(Arc::new(lock)), was_held: OnceLock::new(), fencing_token, condition }
     }
 }
 
@@ -48,6 +51,20 @@ impl Lock {
     fn lost(&self, limit: Option<u64>) -> PyResult<Call> {
         let lock = self.lock.get()?.clone();
         Ok(wait_for(limit, async move { lock.lost().await }))
+    }
+
+    /// Starts the release, and returns whether the lock was held until the first such call. As a callback, it ignores its arguments.
+    #[pyo3(signature = (*_arguments))]
+    fn end(&self, _arguments: &Bound<'_, PyTuple>) -> PyResult<bool> {
+        let was_held = *self.was_held.get_or_init(|| self.seconds_left() > 0.0);
+        if !self.is_inherited() {
+            self.release()?;
+        }
+        Ok(was_held)
+    }
+
+    fn has_ended(&self) -> bool {
+        self.was_held.get().is_some()
     }
 
     fn release(&self) -> PyResult<Call> {
@@ -82,6 +99,15 @@ impl Registration {
     fn lost(&self, limit: Option<u64>) -> PyResult<Call> {
         let registration = self.0.get()?.clone();
         Ok(wait_for(limit, async move { registration.lost().await }))
+    }
+
+    /// Starts the release. As a callback, it ignores its arguments.
+    #[pyo3(signature = (*_arguments))]
+    fn end(&self, _arguments: &Bound<'_, PyTuple>) -> PyResult<()> {
+        if !self.is_inherited() {
+            self.release()?;
+        }
+        Ok(())
     }
 
     fn release(&self) -> PyResult<Call> {

@@ -13,6 +13,7 @@ mod connections;
 mod feed;
 mod leases;
 mod live_map;
+mod logs;
 mod operations;
 mod process;
 mod snapshot;
@@ -26,14 +27,20 @@ mod _native {
     use crate::{
         call::{Call, Waker},
         client::Client,
-        connections::{before_exit, before_fork},
+        connections::{after_fork, before_exit, before_fork},
         feed::Feed,
         leases::{Lock, Registration},
         live_map::LiveMap,
+        logs::{take_logs, wait_for_logs},
         operations::{Condition, Op, prefix_range},
-        process::after_fork,
         snapshot::Snapshot,
         transact::{Run, Transact},
         values::Failure,
     };
+
+    #[pymodule_init]
+    fn init(_module: &pyo3::Bound<'_, pyo3::types::PyModule>) -> pyo3::PyResult<()> {
+        crate::logs::install();
+        Ok(())
+    }
 }

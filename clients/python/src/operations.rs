@@ -113,6 +113,11 @@ impl Condition {
     }
 
     #[staticmethod]
+    fn create_revision(key: Bytes, revision: u64) -> Condition {
+        Condition(kv::Condition::CreateRevision(key, revision))
+    }
+
+    #[staticmethod]
     fn etag(key: Bytes, text: &str) -> PyResult<Condition> {
         Ok(Condition(kv::Condition::Etag(key, etag("etag", text)?)))
     }

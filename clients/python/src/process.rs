@@ -87,7 +87,6 @@ pub fn pause() {
     *PAUSE.lock() = Some(Local::new(pause));
 }
 
-#[pyfunction]
-pub fn after_fork() {
+pub fn resume() {
     PAUSE.lock().take();
 }

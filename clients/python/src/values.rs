@@ -61,7 +61,9 @@ pub fn outcome(Outcome { existed, revision, version, etag, sum, .. }: Outcome) -
 
 pub type EventFields = (&'static str, RecordFields, u64);
 
-pub fn event(event: Event) -> EventFields {
+/// `None` stands for a watch that has become synced.
+pub fn event(event: Option<Event>) -> EventFields {
+    let Some(event) = event else { return ("synced", RecordFields::default(), 0) };
     let kind = match event.kind {
         EventKind::Put => "put",
         EventKind::Delete => "delete",

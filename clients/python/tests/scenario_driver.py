@@ -1,7 +1,9 @@
 """Runs the requests of the shared scenarios with the asyncio client. ../../scenarios/README.md describes them."""
 
 import asyncio
+import contextlib
 import json
+import logging
 import sys
 
 import rushkv
@@ -18,8 +20,49 @@ KINDS = [
     (rushkv.LockLost, "lost"),
     (Exception, "bug"),
 ]
-client = rushkv.asyncio.connect()
-handles = {}
+CONDITIONS = {
+    "exists": rushkv.Exists,
+    "absent": rushkv.Absent,
+    "value": rushkv.HasValue,
+    "etag": rushkv.HasEtag,
+    "create_revision": lambda key, revision: rushkv.HasCreateRevision(key, int(revision)),
+}
+handles, logs, calls = {}, [], []
+
+
+class Journal(logging.Handler):
+    def emit(self, record):
+        logs.append(record.getMessage())
+
+
+@contextlib.contextmanager
+def on_call(call):
+    calls.append(call.operation)
+    yield
+
+
+logging.basicConfig(level=logging.INFO, handlers=[Journal()])
+client = rushkv.asyncio.connect(on_call=on_call)
+
+
+def kind_of(error):
+    return next(name for kind, name in KINDS if isinstance(error, kind))
+
+
+def pick(fields, *names):
+    return {name: fields[name] for name in names if name in fields}
+
+
+def arguments(write):
+    """A method of the client and its class take the same ones."""
+    own = {"put": ["value", "ttl", "keep_ttl"], "touch": ["ttl"], "add": ["delta", "ttl"]}.get(write["kind"], [])
+    precondition = write.get("if", "")
+    known = {"": {}, "absent": {"if_absent": True}, "exists": {"if_exists": True}}
+    return pick(write, "key", *own) | known.get(precondition, {"if_etag": precondition})
+
+
+def operations(writes):
+    return [getattr(rushkv, write["kind"].title())(**arguments(write)) for write in writes]
 
 
 async def run_steps(tx, steps, lock):
@@ -48,6 +91,37 @@ async def audit(snapshot, prefix):
 async def run(request):
     kv, key, handle = client.with_timeout(request["timeout"]), request.get("key"), request.get("handle")
     match request["op"], handles.get(handle):
+        case "write", _:
+            await getattr(kv, request["write"]["kind"])(**arguments(request["write"]))
+        case "batch", _:
+            try:
+                results = await kv.batch(operations(request["then"]))
+            except rushkv.BatchFailed as failed:
+                results = failed.results
+            return [kind_of(result) if isinstance(result, Exception) else "ok" for result in results]
+        case "txn", _:
+            when = [CONDITIONS[test](*words) for test, *words in request["when"]]
+            branches = {name: operations(request[name]) for name in ("then", "otherwise")}
+            return (await kv.txn(when=when, **branches)).succeeded
+        case "record", _:
+            record = await kv.get_record(key, **pick(request, "ttl", "stale"))
+            return record and pick(record._asdict(), "etag", "create_revision", "ttl") | {
+                "value": record.value.decode()
+            }
+        case "get_many", _:
+            return [value and value.decode() for value in await kv.get_many(request["keys"])]
+        case "list", _:
+            records = kv.scan(**pick(request, "start", "end", "limit", "keys_only", "reverse", "stale"))
+            return [[record.key.decode(), record.value.decode()] async for record in records]
+        case "live_map", _:
+            handles[handle] = await kv.live_map(request["prefix"])
+        case "lookup", live_map:
+            value = live_map.get(key)
+            return value and value.decode()
+        case "logs", _:
+            return logs
+        case "calls", _:
+            return calls
         case "snapshot", _:
             handles[handle] = await kv.snapshot(request["prefix"])
         case "audit", None:
@@ -86,9 +160,8 @@ async def run(request):
             return len([None async for _ in scan])
         case "watch", _:
             position = handles[request["position_of"]].position if "position_of" in request else b""
-            handles[handle] = await kv.watch(
-                request["prefix"], changes_only=request.get("changes_only", False), position=position
-            )
+            options = pick(request, "changes_only", "keys_only", "touches", "synced")
+            handles[handle] = await kv.watch(request["prefix"], position=position, **options)
             if "then_put" in request:
                 await kv.put(request["then_put"], "")
         case "next", watch:
@@ -118,7 +191,7 @@ async def respond(request):
     try:
         response = {"ok": await run(request)}
     except (Exception, asyncio.CancelledError) as error:
-        response = {"error": next(name for kind, name in KINDS if isinstance(error, kind)), "message": repr(error)}
+        response = {"error": kind_of(error), "message": repr(error)}
     if timer:
         timer.cancel()
     print(json.dumps({"id": request["id"], **response}), flush=True)

@@ -1,6 +1,7 @@
 """What the blocking client returns and raises. The shared scenarios use the one for asyncio."""
 
 import asyncio
+import contextlib
 import inspect
 import pickle
 import re
@@ -9,6 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import rushkv
 from harness import WAIT_MAX, free_port, poll
@@ -109,7 +113,7 @@ def test_leaving_with_after_a_loss_raises_unless_another_exception_does(kv, key)
     with pytest.raises(rushkv.LockLost), kv.lock(key) as lock:
         with pytest.raises(rushkv.LockTaken):
             kv.lock(key, wait=0).acquire()
-        with pytest.raises(RuntimeError, match="in use"):
+        with pytest.raises(RuntimeError, match="already"):
             lock.acquire()
         kv.delete(key)
         assert not kv.txn(when=[lock.condition])
@@ -241,3 +245,22 @@ def test_an_invalid_url_does_not_reveal_its_token():
     with pytest.raises(rushkv.InvalidArgument) as failed:
         rushkv.connect("rushkvs://hunter2@localhost:8080")
     assert "hunter2" not in str(failed.value)
+
+
+def test_one_hook_is_enough_for_opentelemetry(shared, key):
+    provider, exporter = TracerProvider(), InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    tracer = provider.get_tracer("rushkv")
+    kv = rushkv.connect(shared.url, on_call=lambda call: tracer.start_as_current_span(call.operation))
+    with tracer.start_as_current_span("request") as request:
+        kv.put(key, "")
+        with pytest.raises(rushkv.ConditionFailed):
+            kv.with_timeout(WAIT_MAX).put(key, "", if_absent=True)
+    spans = [(span.name, span.status.is_ok, span.parent) for span in exporter.get_finished_spans()[:2]]
+    assert spans == [("put", is_ok, request.get_span_context()) for is_ok in (True, False)]
+
+
+def test_a_hook_can_not_hide_a_failure(shared, key):
+    kv = rushkv.connect(shared.url, timeout=WAIT_MAX, on_call=lambda _: contextlib.suppress(Exception))
+    with pytest.raises(rushkv.ConditionFailed):
+        kv.put(key, "", if_exists=True)

@@ -171,4 +171,5 @@ def test_a_child_knows_the_nodes_that_its_parent_has_found(cluster, script):
     process = script(code, cluster.url_of(0))
     process.stdout.readline()
     cluster.nodes[0].kill()
-    assert process.communicate("\n", 2 * WAIT_MAX) == ("b'1'\n", "")
+    output, logs = process.communicate("\n", 2 * WAIT_MAX)
+    assert output == "b'1'\n" and all(line.startswith("node is unavailable") for line in logs.splitlines())

@@ -33,6 +33,7 @@ from ._operations import (
     Delete,
     Exists,
     Get,
+    HasCreateRevision,
     HasEtag,
     HasValue,
     Operation,
@@ -42,13 +43,14 @@ from ._operations import (
     Touch,
     Write,
 )
-from ._values import Event, Outcome, Record, TxnResult
+from ._values import Call, Event, Outcome, Record, TxnResult
 
 __all__ = [
     "Absent",
     "AccessDenied",
     "Add",
     "BatchFailed",
+    "Call",
     "Client",
     "Condition",
     "ConditionFailed",
@@ -57,6 +59,7 @@ __all__ = [
     "Event",
     "Exists",
     "Get",
+    "HasCreateRevision",
     "HasEtag",
     "HasValue",
     "InvalidArgument",

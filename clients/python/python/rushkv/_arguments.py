@@ -88,6 +88,8 @@ def duration(name: str, given: object) -> int:
 
 
 def optional_ttl(given: object) -> int | None:
+    if given == 0:
+        raise ValueError("ttl is 0; pass None for a key that never expires, or delete the key")
     return None if given is None else duration("ttl", given)
 
 

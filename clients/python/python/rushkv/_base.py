@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-import copy
+import asyncio
+import functools
 import itertools
 import os
 import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import ItemsView, Iterable, Iterator, Mapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, ValuesView
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from . import _exit, _native
+from . import _exit, _logs, _native, _with
 from ._arguments import (
     Key,
     Seconds,
@@ -31,12 +33,13 @@ from ._arguments import (
 )
 from ._errors import ConditionFailed, Error, LockLost, LockTaken, from_native
 from ._operations import Add, Condition, Delete, Put, Write, all_of
-from ._values import Event, Record
+from ._values import Call, Event, Record
 from ._waiting import block
 
 _C = TypeVar("_C", bound="BaseClient")
 Fields = tuple[Any, ...]
 Path = str | os.PathLike[str]
+Hook = Callable[[Call], AbstractContextManager[object]]
 
 _REDIS_NAMES = {
     "set": "put",
@@ -72,6 +75,44 @@ def _from_environment(ca_file: Path | None, token_file: Path | None) -> tuple[st
     return url or os.environ.get("RUSHKV_SERVER") or "localhost:8080", ca_file, token_file
 
 
+def _caller() -> object:
+    """Return the task or the thread that is running."""
+    try:
+        return asyncio.current_task() or threading.current_thread()
+    except RuntimeError:
+        return threading.current_thread()
+
+
+class _Observation:
+    """Enters the context manager of a hook, which can't swallow an exception: the call would have no result."""
+
+    def __init__(self, manager: AbstractContextManager[object] | None) -> None:
+        self._manager = manager
+
+    def __enter__(self) -> None:
+        if self._manager is not None:
+            self._manager.__enter__()
+
+    def __exit__(self, *exception: Any) -> None:
+        if self._manager is not None:
+            self._manager.__exit__(*exception)
+
+
+_UNOBSERVED = _Observation(None)
+
+
+@functools.lru_cache(maxsize=8)
+def _root_client(kind: type[BaseClient], url: str, **settings: Any) -> BaseClient:
+    """A pool of processes unpickles a client for each task. These share their connections."""
+    return kind(url, **settings)
+
+
+def _unpickle_client(kind: type[BaseClient], settings: dict[str, Any], timeout: float, hook: Hook | None) -> BaseClient:
+    client = _root_client(kind, **settings).with_timeout(timeout)
+    client._on_call = hook
+    return client
+
+
 class BaseClient:
     def __init__(
         self,
@@ -81,21 +122,27 @@ class BaseClient:
         ca_file: Path | None = None,
         token: str | None = None,
         token_file: Path | None = None,
+        on_call: Hook | None = None,
     ) -> None:
+        if on_call is not None and not callable(on_call):
+            raise wrong_type("on_call", "callable", on_call)
         for name, path in ("ca_file", ca_file), ("token_file", token_file):
             if path is not None and not isinstance(path, (str, os.PathLike)):
                 raise wrong_type(name, "a path", path)
         if url is None:
             url, ca_file, token_file = _from_environment(ca_file, token_file)
+        # A child reads the files again, maybe in another directory.
+        self._settings: dict[str, Any] = {
+            "url": text("url", url),
+            "ca_file": None if ca_file is None else text("ca_file", os.path.abspath(ca_file)),
+            "token": None if token is None else text("token", token),
+            "token_file": None
+            if token_file is None or token is not None
+            else text("token_file", os.path.abspath(token_file)),
+        }
+        self._on_call = on_call
         try:
-            self._native = _native.Client(
-                text("url", url),
-                # A forked child reads the file again, maybe in another directory.
-                None if ca_file is None else text("ca_file", os.path.abspath(ca_file)),
-                None if token is None else text("token", token),
-                None if token_file is None or token is not None else text("token_file", os.fspath(token_file)),
-                duration("timeout", timeout),
-            )
+            self._native = _native.Client(**self._settings, timeout=duration("timeout", timeout))
         except _native.Failure as failure:
             raise from_native(failure) from None
         self._timeout = duration("timeout", timeout) / 1000
@@ -104,10 +151,22 @@ class BaseClient:
 
     def with_timeout(self: _C, timeout: Seconds) -> _C:
         """Return a client that shares the connections of this one, but has another timeout. Closing it only ends what it has begun."""
-        other = copy.copy(self)
+        other = object.__new__(type(self))
+        vars(other).update(vars(self))
         other._native, other._parent = self._native.with_timeout(duration("timeout", timeout)), self
         other._timeout = duration("timeout", timeout) / 1000
         return other
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Let `multiprocessing` pass the client to a new process. The result contains the token."""
+        return _unpickle_client, (type(self), self._settings, self._timeout, self._on_call)
+
+    def _observe(self, operation: str, key: Key | None = None) -> _Observation:
+        """Return the context of a call that the application makes."""
+        _logs.start()
+        if self._on_call is None:
+            return _UNOBSERVED
+        return _Observation(self._on_call(Call(operation, None if key is None else binary("key", key))))
 
     def _is_part_of(self, other: BaseClient) -> bool:
         return self is other or (self._parent is not None and self._parent._is_part_of(other))
@@ -173,8 +232,9 @@ class BaseClient:
 
     def _close(self) -> list[_native.Call[object]]:
         """Start all releases, and return the calls that wait for them."""
-        for stream in list(self._streams.values()):
-            if stream._client._is_part_of(self):
+        # Other threads may be adding streams.
+        for stream in (reference() for reference in self._streams.valuerefs()):
+            if stream is not None and stream._client._is_part_of(self):
                 stream.close()
         calls = [self._native.release_all()] if self._parent is None else []
         for lease, (client, _) in list(_exit.held.items()):
@@ -234,8 +294,9 @@ class BaseRecords(Stream):
 
 
 class BaseWatch(Stream):
-    def __init__(self, client: BaseClient, feed: _native.Feed, position: bytes) -> None:
+    def __init__(self, client: BaseClient, feed: _native.Feed, position: bytes, reports_synced: bool) -> None:
         super().__init__(client, feed)
+        self._reports_synced = reports_synced
         self._position = position
 
     @property
@@ -250,7 +311,7 @@ class BaseWatch(Stream):
             event, position = item
             if position is not None:
                 self._position = position
-            if event is not None:
+            if event is not None and (event[0] != "synced" or self._reports_synced):
                 kind, fields, revision = event
                 return Event(kind, fields[0], fields[1], revision, Record._make(fields))
         return item
@@ -265,22 +326,22 @@ class BaseWatch(Stream):
 
 
 class BaseLiveMap(Mapping[Key, bytes]):
-    def __init__(self, client: BaseClient, keys: tuple[bytes, bytes], native: _native.LiveMap) -> None:
-        self._client, self._keys = client, keys
-        self._start(native)
+    def __init__(self, client: BaseClient, native: _native.LiveMap) -> None:
+        self._client = client
+        self._native = native
+        # The version that `wait_for_change` has last reported to each thread or task, and to any of them.
+        self._seen_by: weakref.WeakKeyDictionary[object, tuple[int, int]] = weakref.WeakKeyDictionary()
+        self._seen = native.version()
         client._streams[id(self)] = self
 
-    def _start(self, native: _native.LiveMap) -> None:
-        self._changes = Stream(self._client, native.changes())
-        self._native: _native.LiveMap | None = native
-
     def _current(self) -> _native.LiveMap:
-        if self._native is not None and self._native.is_inherited():
-            # A map that was created before a fork copies the records again.
-            self._start(block(self._client._native.live_map(self._keys)))
-        if self._native is None:
-            raise ValueError("the live map is closed")
+        if (resumption := self._native.resumption()) is not None:
+            _logs.start()
+            block(resumption)
         return self._native
+
+    def __reduce__(self) -> tuple[object, ...]:
+        raise TypeError("a live map can't be pickled; pass its snapshot(), or pass the client and call live_map there")
 
     def __getitem__(self, key: Key) -> bytes:
         value = self._current().get(binary("key", key))
@@ -298,6 +359,10 @@ class BaseLiveMap(Mapping[Key, bytes]):
         """Return all records at one instant."""
         return dict(self._current().items())
 
+    def keys(self) -> KeysView[bytes]:
+        """Return the keys of a snapshot."""
+        return self.snapshot().keys()
+
     def items(self) -> ItemsView[bytes, bytes]:
         """Return the items of a snapshot, so that no key disappears during your loop."""
         return self.snapshot().items()
@@ -314,28 +379,39 @@ class BaseLiveMap(Mapping[Key, bytes]):
 
     def close(self) -> None:
         """Stop following the keys."""
-        self._changes.close()
-        self._native = None
+        self._native.close()
 
     def _wait(self, timeout: Seconds | None) -> _native.Call[bool]:
-        self._current()
-        return self._changes._feed.wait(wait_limit("timeout", timeout))
+        _logs.start()
+        return self._native.changed(self._seen_by.setdefault(_caller(), self._seen), wait_limit("timeout", timeout))
 
     def _take_changes(self) -> bool:
-        has_changed = False
-        while (item := self._changes._pop()) is not NOTHING_YET:
-            if item is None:
-                raise ValueError("the live map is closed")
-            has_changed = True
-        return has_changed
+        seen = self._seen_by[_caller()]
+        version = self._seen = self._seen_by[_caller()] = self._native.version()
+        return version != seen
 
 
 class BaseLock:
+    """Threads and tasks that share the object contend in the cluster, like all others. Each has its own native lock."""
+
     def __init__(self, client: BaseClient, name: Key, ttl: Seconds, wait: Seconds | None, value: Value | None) -> None:
         self._client, self._name = client, binary("name", name)
         self._terms = (None if value is None else stored(value), duration("ttl", ttl), wait_limit("wait", wait))
-        self._native: _native.Lock | None = None
-        self._in_use = threading.Lock()
+        # The thread or task of each acquisition that has not been released. There are several only after a loss.
+        self._holders: dict[_native.Lock, object] = {}
+
+    def __getstate__(self) -> dict[str, object]:
+        """Another process gets a lock that it has not acquired."""
+        return {**vars(self), "_holders": {}}
+
+    @property
+    def _native(self) -> _native.Lock | None:
+        """The caller's acquisition. Others get the oldest, so that a helper of a former holder never acts for its successor."""
+        holders = [(native, holder) for native, holder in self._holders.copy().items() if not native.has_ended()]
+        caller = _caller()
+        # In a forked child, an acquisition of the parent comes last.
+        holders.sort(key=lambda pair: (pair[0].is_inherited(), pair[1] is not caller))
+        return holders[0][0] if holders else None
 
     @property
     def held(self) -> bool:
@@ -345,7 +421,8 @@ class BaseLock:
     @property
     def time_left(self) -> float:
         """The seconds for which the lock is held even if all renewals fail from now on."""
-        return 0.0 if self._native is None else self._native.seconds_left()
+        native = self._native
+        return 0.0 if native is None else native.seconds_left()
 
     @property
     def fencing_token(self) -> int:
@@ -358,33 +435,43 @@ class BaseLock:
         return Condition(self._acquired().condition)
 
     def _acquired(self) -> _native.Lock:
-        if self._native is None:
+        native = self._native
+        if native is None:
             raise RuntimeError("the lock has not been acquired, or has been released")
-        return self._native
+        return native
 
     def _start_acquiring(self) -> _native.Call[_native.Lock]:
-        call = self._client._native.lock(self._name, *self._terms)
-        # With two users, one could release the lock that the other has acquired after a loss.
-        if not self._in_use.acquire(blocking=False):
-            raise RuntimeError(
-                "this Lock is in use; use either with or acquire(), and call lock() for each thread or task"
-            )
-        return call
+        caller = _caller()
+        for native, holder in self._holders.copy().items():
+            if holder is caller and (native.has_ended() or native.is_inherited()):
+                self._holders.pop(native, None)
+            elif holder is caller:
+                raise RuntimeError("this thread or task has acquired the lock already; use either with or acquire()")
+        return self._client._native.lock(self._name, *self._terms)
 
-    def _keep(self, native: _native.Lock) -> None:
-        self._native = native
+    def _keep(self, native: _native.Lock, statement: _with.Statement | None) -> None:
+        if statement is not None:
+            statement.own(native)
+        self._holders[native] = _caller()
         _exit.keep(native, self._client)
 
-    def _give_up(self, error: BaseException) -> None:
-        self._in_use.release()
+    def _give_up(self, native: _native.Lock | None, error: BaseException) -> None:
+        if native is not None:
+            self._start_releasing(native)
         if isinstance(error, ConditionFailed):
             raise LockTaken(str(error), error.reason, False, error.metadata) from None
 
-    def _start_releasing(self) -> tuple[bool, _native.Call[object]] | None:
+    def _to_release(self, statement: _with.Statement | None) -> _native.Lock | None:
+        """Return what `__exit__` has to release. The body of the statement may have done that."""
+        if statement is None or statement.lease is None:
+            return self._native
+        return statement.lease if statement.lease in self._holders else None
+
+    def _start_releasing(self, native: _native.Lock) -> tuple[bool, _native.Call[object]] | None:
         """Return whether the lock was still held, and the call that releases it. A forked child has nothing to release."""
-        native, self._native = self._acquired(), None
-        self._in_use.release()
-        was_held, call = native.seconds_left() > 0, _exit.start_release(native)
+        was_held = native.end()
+        self._holders.pop(native, None)
+        call = _exit.start_release(native)
         return None if call is None else (was_held, call)
 
     def _end_releasing(self, was_held: bool, error: Error | None) -> None:
@@ -402,6 +489,10 @@ class BaseRegistration:
     def __init__(self, client: BaseClient, native: _native.Registration) -> None:
         self._native = native
         _exit.keep(native, client)
+
+    def _enter(self) -> None:
+        if (statement := _with.begin(self)) is not None:
+            statement.own(self._native)
 
     @property
     def registered(self) -> bool:

@@ -9,8 +9,20 @@ from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import Any, TypeVar, cast
 
-from . import _exit
-from ._arguments import ANY_ETAG, Key, Seconds, Value, binary, finished, key_range, several, wait_limit, wrong_type
+from . import _exit, _native, _with
+from ._arguments import (
+    ANY_ETAG,
+    Key,
+    Seconds,
+    Value,
+    binary,
+    finished,
+    flag,
+    key_range,
+    several,
+    wait_limit,
+    wrong_type,
+)
 from ._base import (
     NOTHING_YET,
     BaseClient,
@@ -21,6 +33,7 @@ from ._base import (
     BaseSnapshot,
     BaseTransaction,
     BaseWatch,
+    Hook,
 )
 from ._errors import ConditionFailed, Error, LockLost, SnapshotExpired
 from ._operations import (
@@ -49,6 +62,7 @@ def connect(
     ca_file: str | os.PathLike[str] | None = None,
     token: str | None = None,
     token_file: str | os.PathLike[str] | None = None,
+    on_call: Hook | None = None,
 ) -> Client:
     """Return a client. It connects with its first call, and then finds the other nodes.
 
@@ -59,12 +73,13 @@ def connect(
         ca_file: A PEM file with the certificate authorities to trust, instead of the one in the URL.
         token: The token, if it is not in the URL.
         token_file: A file with the token, unless `token` is given. The client reads it again when the token is rejected.
+        on_call: Takes a `Call`, and returns a context manager in which the call runs, such as a span of OpenTelemetry.
     """
-    return Client(url, timeout=timeout, ca_file=ca_file, token=token, token_file=token_file)
+    return Client(url, timeout=timeout, ca_file=ca_file, token=token, token_file=token_file, on_call=on_call)
 
 
 class Client(BaseClient):
-    """A client for a cluster. Create one for each program: it works in all threads, and after a fork.
+    """A client for a cluster. Create one for each program: it works in all threads, and in child processes.
 
     Keys have 1 byte to 4 KiB, and values up to 1 MiB. Times are seconds or `timedelta`s. A call retries until its timeout, and
     each write takes effect at most once. Any call can raise `InvalidArgument`, `AccessDenied` and `Unavailable`, and any write
@@ -78,16 +93,19 @@ class Client(BaseClient):
             ttl: Also make the key expire after this time, as a session should.
             stale: Read any replica. This works without a majority, but the value may be outdated.
         """
-        found = block(self._get(key, ttl, stale))
+        with self._observe("get", key):
+            found = block(self._get(key, ttl, stale))
         return None if found is None else bytes(found[1])
 
     def get_record(self, key: Key, *, ttl: Seconds | None = None, stale: bool = False) -> Record | None:
         """Like `get`, but also return the ETag, the version and the time to live."""
-        return record_or_none(block(self._get(key, ttl, stale)))
+        with self._observe("get", key):
+            return record_or_none(block(self._get(key, ttl, stale)))
 
     def get_many(self, keys: Iterable[Key]) -> list[bytes | None]:
         """Return the values of up to 4096 keys, in their order. To read them at one instant, use `txn` or `snapshot`."""
-        return block(self._get_many(keys))
+        with self._observe("get_many"):
+            return block(self._get_many(keys))
 
     def exists(self, key: Key) -> bool:
         """Return whether a key exists."""
@@ -116,27 +134,45 @@ class Client(BaseClient):
             ConditionFailed: The condition does not hold.
         """
         put = Put(key, value, ttl=ttl, keep_ttl=keep_ttl, if_absent=if_absent, if_exists=if_exists, if_etag=if_etag)
-        return Outcome._make(block(self._write(put)))
+        with self._observe("put", key):
+            return Outcome._make(block(self._write(put)))
 
-    def delete(self, key: Key, *, if_etag: str = ANY_ETAG) -> bool:
-        """Delete a key, and return whether it existed. With `if_etag`, this can raise `ConditionFailed`."""
-        return Outcome._make(block(self._write(Delete(key, if_etag=if_etag)))).existed
+    def delete(self, key: Key, *, if_exists: bool = False, if_etag: str = ANY_ETAG) -> bool:
+        """Delete a key, and return whether it existed. The conditions are those of `put`."""
+        delete = Delete(key, if_exists=if_exists, if_etag=if_etag)
+        with self._observe("delete", key):
+            return Outcome._make(block(self._write(delete))).existed
 
-    def touch(self, key: Key, ttl: Seconds, *, if_etag: str = ANY_ETAG) -> bool:
-        """Make a key expire after `ttl`, and return whether it exists. With `if_etag`, this can raise `ConditionFailed`."""
-        return Outcome._make(block(self._write(Touch(key, ttl, if_etag=if_etag)))).existed
+    def touch(self, key: Key, ttl: Seconds, *, if_exists: bool = False, if_etag: str = ANY_ETAG) -> bool:
+        """Make a key expire after `ttl`, and return whether it exists. The conditions are those of `put`."""
+        touch = Touch(key, ttl, if_exists=if_exists, if_etag=if_etag)
+        with self._observe("touch", key):
+            return Outcome._make(block(self._write(touch))).existed
 
-    def persist(self, key: Key) -> bool:
-        """Remove the time to live of a key, and return whether it exists."""
-        return Outcome._make(block(self._write(Persist(key)))).existed
+    def persist(self, key: Key, *, if_exists: bool = False, if_etag: str = ANY_ETAG) -> bool:
+        """Remove the time to live of a key, and return whether it exists. The conditions are those of `put`."""
+        persist = Persist(key, if_exists=if_exists, if_etag=if_etag)
+        with self._observe("persist", key):
+            return Outcome._make(block(self._write(persist))).existed
 
-    def add(self, key: Key, delta: int = 1, *, ttl: Seconds | None = None) -> int:
+    def add(
+        self,
+        key: Key,
+        delta: int = 1,
+        *,
+        ttl: Seconds | None = None,
+        if_absent: bool = False,
+        if_exists: bool = False,
+        if_etag: str = ANY_ETAG,
+    ) -> int:
         """Add to a counter, and return the sum. A missing key counts as 0, and then expires after `ttl`.
 
         Raises:
-            ConditionFailed: The value is no integer, or the sum does not fit into 64 bits.
+            ConditionFailed: The value is no integer, the sum does not fit into 64 bits, or a condition as in `put` does not hold.
         """
-        return Outcome._make(block(self._write(Add(key, delta, ttl=ttl)))).sum or 0
+        add = Add(key, delta, ttl=ttl, if_absent=if_absent, if_exists=if_exists, if_etag=if_etag)
+        with self._observe("add", key):
+            return Outcome._make(block(self._write(add))).sum or 0
 
     def batch(self, writes: Iterable[Write]) -> list[Outcome]:
         """Make up to 4096 writes of 3 MiB in total, each on its own. For all or nothing, use `txn`.
@@ -144,7 +180,8 @@ class Client(BaseClient):
         Raises:
             BatchFailed: Some writes have failed. The others have taken effect.
         """
-        return batch_outcomes(block(self._batch(writes)))
+        with self._observe("batch"):
+            return batch_outcomes(block(self._batch(writes)))
 
     def scan(
         self,
@@ -175,7 +212,8 @@ class Client(BaseClient):
             ConditionFailed: A write has failed, for example because of its own `if_absent`. None has taken effect.
         """
         txn = Txn(when, then, otherwise)
-        return txn.result(block(txn.call(self._native)))
+        with self._observe("txn"):
+            return txn.result(block(txn.call(self._native)))
 
     def transact(self, function: Callable[[Transaction], _T]) -> _T:
         """Run a function that reads and writes keys as if no other client existed, and return its result.
@@ -189,6 +227,10 @@ class Client(BaseClient):
         """
         if not callable(function):
             raise wrong_type("function", "callable", function)
+        with self._observe("transact"):
+            return self._transact(function)
+
+    def _transact(self, function: Callable[[Transaction], _T]) -> _T:
         transact = self._native.transact()
         result: Any = None
         failure = None
@@ -216,7 +258,8 @@ class Client(BaseClient):
             prefixes, keys: Include the keys with these prefixes, and these single keys: up to 1024 in total.
             start, end: Include the keys from `start` up to but not including `end`.
         """
-        return Snapshot(self, block(self._snapshot(prefixes, keys, start, end)))
+        with self._observe("snapshot"):
+            return Snapshot(self, block(self._snapshot(prefixes, keys, start, end)))
 
     def transact_read_only(
         self,
@@ -253,6 +296,7 @@ class Client(BaseClient):
         changes_only: bool = False,
         keys_only: bool = False,
         touches: bool = False,
+        synced: bool = False,
         position: bytes = b"",
     ) -> Watch:
         """Iterate over the present records of a prefix, a key or a range, and then over each change.
@@ -262,15 +306,18 @@ class Client(BaseClient):
         Args:
             changes_only: Omit the present records.
             touches: Include changes of the time to live.
+            synced: Add an event of the kind `synced` whenever the watch has caught up, first after the present records.
             position: Continue from the `position` of an earlier watch.
         """
         call = self._watch(key_range(prefix, start, end), key, position, changes_only, keys_only, touches)
-        return Watch(self, *block(call))
+        with self._observe("watch", key):
+            return Watch(self, *block(call), flag("synced", synced))
 
     def live_map(self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None) -> LiveMap:
-        """Return a local copy of some records that stays current. Reading it needs no network, except once in a forked child."""
+        """Return a local copy of some records that stays current. Reading it needs no network."""
         keys = key_range(prefix, start, end)
-        return LiveMap(self, keys, block(self._native.live_map(keys)))
+        with self._observe("live_map"):
+            return LiveMap(self, block(self._native.live_map(keys)))
 
     def lock(self, name: Key, *, ttl: Seconds = 10, wait: Seconds | None = None, value: Value | None = None) -> Lock:
         """Return a lock. Acquire it with `with`, or with its method `acquire`.
@@ -291,7 +338,8 @@ class Client(BaseClient):
         It is renewed in the background, and expires `ttl` after the process has died. If it expires in an outage, or is deleted, it
         is written again. If someone else overwrites it, it is left alone until that value is gone.
         """
-        return Registration(self, block(self._register(key, value, ttl)))
+        with self._observe("register", key):
+            return Registration(self, block(self._register(key, value, ttl)))
 
     def close(self) -> None:
         """Release all locks and registrations, and end all scans, watches and live maps.
@@ -317,7 +365,8 @@ class Records(BaseRecords):
 
     def __next__(self) -> Record:
         while (item := self._pop()) is NOTHING_YET:
-            block(self._feed.wait(None))
+            with self._client._observe("scan"):
+                block(self._feed.wait(None))
         if item is None:
             raise StopIteration
         return Record._make(item)
@@ -363,11 +412,17 @@ class Watch(BaseWatch):
 
 
 class LiveMap(BaseLiveMap):
-    """The result of `live_map`: a read-only mapping from whole keys to values. It shows the writes of a transaction to one tag
-    together."""
+    """The result of `live_map`: a read-only mapping from whole keys to values, which all threads and tasks can share.
+
+    Each lookup, `len`, loop, `keys()`, `items()`, `values()` and `snapshot()` sees one state. Two of them may see different
+    ones, and so may the lookups of `dict(live_map)`. A state has all writes of a transaction to one tag, or none of them.
+
+    In a forked child, reads wait up to a second for a new copy. Until that is complete, the map is stale, and has the
+    records from the time of the fork.
+    """
 
     def wait_for_change(self, timeout: Seconds | None = None) -> bool:
-        """Wait until the records or `staleness` have changed since the last call. Return False after the timeout.
+        """Wait until the records or `staleness` have changed since this thread or task last asked. Return False after the timeout.
 
         Raises:
             AccessDenied: The token was revoked, so the map no longer changes.
@@ -386,6 +441,7 @@ class Lock(BaseLock):
     """The result of `lock`. Only one holder has it at a time, in any thread or process. Waiters get it in their order of arrival.
 
     It is renewed in the background until you release it or the process exits. A forked child does not hold it.
+    Threads and tasks can share the object, and then take turns.
     """
 
     def acquire(self) -> Lock:
@@ -394,11 +450,17 @@ class Lock(BaseLock):
         Raises:
             LockTaken: Someone else held it during the whole wait.
         """
+        return self._acquire(None)
+
+    def _acquire(self, statement: _with.Statement | None) -> Lock:
         call = self._start_acquiring()
+        native = None
         try:
-            self._keep(block(call))
+            with self._client._observe("lock", self._name):
+                native = block(call)
+            self._keep(native, statement)
         except BaseException as error:
-            self._give_up(error)
+            self._give_up(native, error)
             raise
         return self
 
@@ -408,7 +470,10 @@ class Lock(BaseLock):
         Raises:
             LockLost: It was lost before.
         """
-        if (started := self._start_releasing()) is not None:
+        self._release(self._acquired())
+
+    def _release(self, native: _native.Lock) -> None:
+        if (started := self._start_releasing(native)) is not None:
             was_held, call = started
             failure = None
             try:
@@ -420,17 +485,23 @@ class Lock(BaseLock):
     def wait_until_lost(self, timeout: Seconds | None = None) -> bool:
         """Wait until the lock is no longer held. Return False after the timeout."""
         limit = wait_limit("timeout", timeout)
-        return not self.held or block(self._acquired().lost(limit))
+        native = self._native
+        return native is None or native.seconds_left() == 0 or block(native.lost(limit))
 
     def __enter__(self) -> Lock:
-        return self.acquire()
+        return self._acquire(_with.begin(self))
 
+    @_with.exit_method
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+        statement: _with.Statement | None = None,
     ) -> None:
         try:
-            if self._native is not None:
-                self.release()
+            if (native := self._to_release(statement)) is not None:
+                self._release(native)
         except LockLost:
             if error is None:
                 raise
@@ -450,10 +521,16 @@ class Registration(BaseRegistration):
             block(call)
 
     def __enter__(self) -> Registration:
+        self._enter()
         return self
 
+    @_with.exit_method
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+        statement: _with.Statement | None = None,
     ) -> None:
         try:
             self.close()
@@ -478,11 +555,13 @@ class Snapshot(BaseSnapshot):
 
     def get_record(self, key: Key) -> Record | None:
         """Return the record that a key had, or None."""
-        return record_or_none(block(self._native.get(binary("key", key))))
+        with self._client._observe("get", key):
+            return record_or_none(block(self._native.get(binary("key", key))))
 
     def get_many(self, keys: Iterable[Key]) -> list[bytes | None]:
         """Return the values that up to 4096 keys had, in their order."""
-        return block(self._get_many(keys))
+        with self._client._observe("get_many"):
+            return block(self._get_many(keys))
 
     def scan(
         self,

@@ -43,12 +43,16 @@ class Write(Operation):
 
     __slots__ = ()
 
-    def _set(self, op: _native.Op, if_etag: str) -> None:
+    def _set(self, op: _native.Op, if_absent: bool, if_exists: bool, if_etag: str) -> None:
         if if_etag is None:
             raise TypeError(
                 "if_etag must be str, not None; to write only if the key does not exist, pass if_absent=True"
             )
-        self._native = op if if_etag is ANY_ETAG else op.if_etag(text("if_etag", if_etag))
+        if flag("if_absent", if_absent) + flag("if_exists", if_exists) + (if_etag is not ANY_ETAG) > 1:
+            raise ValueError("pass only one of if_absent, if_exists and if_etag")
+        if if_etag is not ANY_ETAG:
+            op = op.if_etag(text("if_etag", if_etag))
+        self._native = op.if_absent() if if_absent else op.if_exists() if if_exists else op
 
     def _result(self, fields: Any) -> Outcome:
         return Outcome._make(fields)
@@ -76,9 +80,7 @@ class Put(Write):
             op = _native.Op.put_keeping_ttl(binary("key", key), stored(value))
         else:
             raise ValueError("pass either ttl or keep_ttl, but not both")
-        if flag("if_absent", if_absent) + flag("if_exists", if_exists) + (if_etag is not ANY_ETAG) > 1:
-            raise ValueError("pass only one of if_absent, if_exists and if_etag")
-        self._set(op.if_absent() if if_absent else op.if_exists() if if_exists else op, if_etag)
+        self._set(op, if_absent, if_exists, if_etag)
 
 
 class Delete(Write):
@@ -86,8 +88,8 @@ class Delete(Write):
 
     __slots__ = ()
 
-    def __init__(self, key: Key, *, if_etag: str = ANY_ETAG) -> None:
-        self._set(_native.Op.delete(binary("key", key)), if_etag)
+    def __init__(self, key: Key, *, if_exists: bool = False, if_etag: str = ANY_ETAG) -> None:
+        self._set(_native.Op.delete(binary("key", key)), False, if_exists, if_etag)
 
 
 class Touch(Write):
@@ -95,8 +97,8 @@ class Touch(Write):
 
     __slots__ = ()
 
-    def __init__(self, key: Key, ttl: Seconds, *, if_etag: str = ANY_ETAG) -> None:
-        self._set(_native.Op.touch(binary("key", key), duration("ttl", ttl)), if_etag)
+    def __init__(self, key: Key, ttl: Seconds, *, if_exists: bool = False, if_etag: str = ANY_ETAG) -> None:
+        self._set(_native.Op.touch(binary("key", key), duration("ttl", ttl)), False, if_exists, if_etag)
 
 
 class Persist(Write):
@@ -104,8 +106,8 @@ class Persist(Write):
 
     __slots__ = ()
 
-    def __init__(self, key: Key) -> None:
-        self._native = _native.Op.persist(binary("key", key))
+    def __init__(self, key: Key, *, if_exists: bool = False, if_etag: str = ANY_ETAG) -> None:
+        self._set(_native.Op.persist(binary("key", key)), False, if_exists, if_etag)
 
 
 class Add(Write):
@@ -113,10 +115,18 @@ class Add(Write):
 
     __slots__ = ()
 
-    def __init__(self, key: Key, delta: int = 1, *, ttl: Seconds | None = None) -> None:
-        self._native = _native.Op.add(
-            binary("key", key), integer("delta", delta, -(2**63), 2**63 - 1), optional_ttl(ttl)
-        )
+    def __init__(
+        self,
+        key: Key,
+        delta: int = 1,
+        *,
+        ttl: Seconds | None = None,
+        if_absent: bool = False,
+        if_exists: bool = False,
+        if_etag: str = ANY_ETAG,
+    ) -> None:
+        op = _native.Op.add(binary("key", key), integer("delta", delta, -(2**63), 2**63 - 1), optional_ttl(ttl))
+        self._set(op, if_absent, if_exists, if_etag)
 
 
 class Get(Operation):
@@ -194,6 +204,15 @@ class HasEtag(Condition):
 
     def __init__(self, key: Key, etag: str) -> None:
         super().__init__(_native.Condition.etag(binary("key", key), text("etag", etag)))
+
+
+class HasCreateRevision(Condition):
+    """The key was created at this revision, or does not exist if that is 0. For a lock, this is the fencing token of its holder."""
+
+    def __init__(self, key: Key, revision: int) -> None:
+        super().__init__(
+            _native.Condition.create_revision(binary("key", key), integer("revision", revision, 0, 2**64 - 1))
+        )
 
 
 def all_of(name: str, given: Iterable[_T], kind: type) -> list[_T]:

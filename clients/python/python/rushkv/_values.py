@@ -53,11 +53,23 @@ class Event(NamedTuple):
         record: All fields of the record after a put.
     """
 
-    kind: Literal["put", "delete", "expire", "touch"]
+    kind: Literal["put", "delete", "expire", "touch", "synced"]
     key: bytes
     value: bytes
     revision: int
     record: Record
+
+
+class Call(NamedTuple):
+    """The argument of the hook `on_call`.
+
+    Attributes:
+        operation: The name of the method, such as `"put"`. `get_record` and `exists` count as `"get"`.
+        key: Its key, or None if it has none or several.
+    """
+
+    operation: str
+    key: bytes | None
 
 
 @dataclass(frozen=True)

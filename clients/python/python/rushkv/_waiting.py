@@ -1,61 +1,171 @@
-"""Waits for a call of the native module: by blocking the thread, or in an event loop.
+"""Waits for a call of the native module: by blocking the thread or the green thread, or in an event loop.
 
-Both wait for a file descriptor. So the GIL is free, signals interrupt the wait, and a thread that is still waiting when the
+All wait for a file descriptor. So the GIL is free, signals interrupt the wait, and a thread that is still waiting when the
 interpreter exits has no native code on its stack. Whatever ends a wait early also cancels its call.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
+import importlib
 import itertools
 import os
 import select
+import sys
+import threading
 import weakref
-from typing import TypeVar
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 from . import _native
 from ._errors import from_native
 
 _T = TypeVar("_T")
 
-os.register_at_fork(before=_native.before_fork, after_in_parent=_native.after_fork, after_in_child=_native.after_fork)
+# A wait wakes up after this many seconds, so that a child notices that a signal handler has forked it.
+_CHECK_SECONDS = 1
+
+# Each waker takes two file descriptors. Further threads share one, which is a little slower.
+_OWN_WAKERS_MAX = 32
 
 _tickets = itertools.count()
 
-# Each wait has a waker to itself, even one that a signal handler starts in the middle of another.
-_idle_wakers: list[_native.Waker] = []
-_IDLE_WAKERS_MAX = 64
 
+class _SharedWaker:
+    """Lets any number of threads, or of green threads, wait with one waker. One of them reads it, and wakes the others."""
 
-def _take_waker() -> _native.Waker:
-    while True:
+    def __init__(self, new_event: Callable[[], Any], wait_readable: Callable[[int], object]) -> None:
+        self._waker, self._new_event, self._wait_readable = _native.Waker(), new_event, wait_readable
+        self._waiting: dict[int, Any] = {}
+        self._reading = threading.Lock()
+
+    def run(self, call: _native.Call[object]) -> None:
+        ticket = next(_tickets)
+        event = self._waiting[ticket] = self._new_event()
         try:
-            waker = _idle_wakers.pop()
-        except IndexError:
-            return _native.Waker()
-        if not waker.is_inherited():
-            return waker
+            call.start(self._waker, ticket)
+            while ticket in self._waiting:
+                if self._reading.acquire(blocking=False):
+                    self._read_until(ticket)
+                else:
+                    event.wait(_CHECK_SECONDS)
+                    event.clear()
+                    # This raises an exception in a forked child.
+                    self._waker.fileno()
+        finally:
+            self._waiting.pop(ticket, None)
+            if not self._reading.locked():
+                # Another one has to take over.
+                for successor in list(self._waiting.values())[:1]:
+                    successor.set()
+
+    def _read_until(self, ticket: int) -> None:
+        try:
+            while ticket in self._waiting:
+                self._wait_readable(self._waker.fileno())
+                for ended in self._waker.drain():
+                    if (event := self._waiting.pop(ended, None)) is not None:
+                        event.set()
+        finally:
+            self._reading.release()
+
+
+class _Wakers:
+    """The wakers of this process."""
+
+    def __init__(self) -> None:
+        self.idle: list[_native.Waker] = []
+        self.created = itertools.count()
+        self.for_threads: _SharedWaker | None = None
+        # Each thread has its own hub.
+        self.for_hubs: weakref.WeakKeyDictionary[object, _SharedWaker] = weakref.WeakKeyDictionary()
+
+
+_wakers = _Wakers()
+
+
+def _after_fork_in_child() -> None:
+    global _wakers
+    _native.after_fork()
+    _wakers = _Wakers()
+
+
+os.register_at_fork(before=_native.before_fork, after_in_parent=_native.after_fork, after_in_child=_after_fork_in_child)
+
+
+def _poll(descriptor: int) -> None:
+    readable = select.poll()
+    readable.register(descriptor, select.POLLIN)
+    readable.poll(_CHECK_SECONDS * 1000)
+
+
+class _Timeout(Exception):
+    pass
+
+
+def _wait_on_gevent(descriptor: int) -> None:
+    with contextlib.suppress(_Timeout):
+        sys.modules["gevent.socket"].wait_read(descriptor, _CHECK_SECONDS, _Timeout())
+
+
+def _wait_on_eventlet(descriptor: int) -> None:
+    with contextlib.suppress(_Timeout):
+        sys.modules["eventlet.hubs"].trampoline(descriptor, read=True, timeout=_CHECK_SECONDS, timeout_exc=_Timeout)
+
+
+def _waker_of_green_threads() -> _SharedWaker | None:
+    """Return None unless gevent or eventlet has patched the standard library."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    if gevent is not None and "select" in getattr(gevent, "saved", ()):
+        hubs, events, wait = "gevent", "gevent.event", _wait_on_gevent
+    elif eventlet is not None and "select" in getattr(eventlet, "already_patched", ()):
+        hubs, events, wait = "eventlet.hubs", "eventlet.green.threading", _wait_on_eventlet
+    else:
+        return None
+    hub = sys.modules[hubs].get_hub()
+    if hub not in _wakers.for_hubs:
+        if hubs == "gevent":
+            importlib.import_module("gevent.socket")
+        _wakers.for_hubs[hub] = _SharedWaker(importlib.import_module(events).Event, wait)
+    return _wakers.for_hubs[hub]
+
+
+def _run(call: _native.Call[object]) -> None:
+    if (shared := _waker_of_green_threads()) is not None:
+        return shared.run(call)
+    wakers = _wakers
+    try:
+        waker = wakers.idle.pop()
+    except IndexError:
+        # The main thread never shares, because a signal handler can interrupt it anywhere, and start a wait of its own.
+        if next(wakers.created) >= _OWN_WAKERS_MAX and threading.current_thread() is not threading.main_thread():
+            shared = wakers.for_threads = wakers.for_threads or _SharedWaker(threading.Event, _poll)
+            return shared.run(call)
+        waker = _native.Waker()
+    try:
+        ticket = next(_tickets)
+        call.start(waker, ticket)
+        while True:
+            _poll(waker.fileno())
+            # Other tickets are those of earlier calls that were interrupted.
+            if ticket in waker.drain():
+                return
+    finally:
+        if len(wakers.idle) < _OWN_WAKERS_MAX:
+            wakers.idle.append(waker)
 
 
 def block(call: _native.Call[_T]) -> _T:
     """Run a call, and return its result."""
-    waker, ticket, readable = _take_waker(), next(_tickets), select.poll()
-    readable.register(waker.fileno(), select.POLLIN)
     try:
-        call.start(waker, ticket)
-        while True:
-            # The timeout lets a child notice that a signal handler has forked it.
-            readable.poll(1000)
-            # Other tickets are those of earlier calls that were interrupted.
-            if ticket in waker.drain():
-                return call.take()
+        _run(call)
+        return call.take()
     except _native.Failure as failure:
         raise from_native(failure) from None
     finally:
         call.cancel()
-        if len(_idle_wakers) < _IDLE_WAKERS_MAX:
-            _idle_wakers.append(waker)
 
 
 class _Listener:

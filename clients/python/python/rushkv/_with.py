@@ -1,0 +1,66 @@
+"""Ends a lock or a registration together with its `with` statement, whatever interrupts that.
+
+A signal handler, such as that of a job's time limit, can raise an exception at the first instruction of `__exit__`, before any
+`try`. But a `with` statement looks up `__exit__` before it calls `__enter__`, and drops the result when it ends. So each lookup
+returns a new object, and native code ends the lease when that object is dropped.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+import weakref
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from . import _exit
+
+_F = TypeVar("_F")
+
+# Nothing can run between the lookup of `__exit__` and the start of `__enter__`, except other threads and signal handlers.
+_latest = threading.local()
+
+
+class Statement:
+    """One run of a `with` statement."""
+
+    def __init__(self) -> None:
+        self.exit_method: Callable[[], object] = lambda: None
+        self.lease: Any = None
+        self._callbacks: list[object] = []
+
+    def own(self, lease: _exit.Lease) -> None:
+        """End the lease when the statement ends."""
+        # Neither callback has any bytecode that a signal handler could interrupt.
+        forget = functools.partial(_exit.held.pop, lease)
+        self._callbacks = [weakref.ref(self.exit_method(), callback) for callback in (lease.end, forget)]
+        self.lease = lease
+
+
+class _ExitMethod:
+    def __init__(self, function: Callable[..., object]) -> None:
+        self._function = function
+
+    def __get__(self, instance: object, kind: type | None = None) -> Callable[..., object]:
+        # An `ExitStack` looks at the class.
+        if instance is None:
+            return self._function
+        statement = Statement()
+        method = functools.partial(self._function, instance, statement=statement)
+        statement.exit_method = _latest.method = weakref.ref(method)
+        return method
+
+
+if TYPE_CHECKING:
+
+    def exit_method(function: _F) -> _F: ...
+
+else:
+    exit_method = _ExitMethod
+"""Decorates an `__exit__` or `__aexit__` that takes the keyword `statement`."""
+
+
+def begin(instance: object) -> Statement | None:
+    """Return the statement that is calling `__enter__`, if there is one."""
+    method = vars(_latest).pop("method", lambda: None)()
+    return method.keywords["statement"] if method is not None and method.args[0] is instance else None
