@@ -74,6 +74,28 @@ def test_a_short_timeout_of_the_call_does_not_cost_the_lock(proxied, connect, ke
     assert client.call("held", handle=lock)
 
 
+def test_a_connection_that_is_dropped_silently_does_not_cost_the_lock(proxied, connect, key):
+    client = connect(proxied.url)
+    # This opens the pipelines, too.
+    for _ in range(50):
+        client.call("get", key=key)
+    # With this time, pings would notice the drop too late.
+    lock = client.open("lock", key=key, ttl=12)
+    proxied.proxy.drop_silently()
+    time.sleep(12.5)
+    assert client.call("held", handle=lock)
+
+
+@pytest.mark.parametrize("change", [["delete"], ["put", "another"]])
+@pytest.mark.parametrize("after", [0, 0.5])
+def test_a_holder_learns_of_a_loss_before_its_next_renewal(shared, connect, key, change, after):
+    client = connect(shared.url)
+    lock = client.open("lock", key=key, ttl=LONG)
+    time.sleep(after)
+    shared.cli(change[0], key, *change[1:])
+    poll("the loss is reported", lambda: not client.call("held", handle=lock), WAIT_MAX)
+
+
 def test_a_registration_returns_after_an_outage(proxied, connect):
     client = connect(proxied.url)
     free, taken = (client.open("register", key=name, value="mine", ttl=2) for name in ("free", "taken"))

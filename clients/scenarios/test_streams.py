@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from harness import SLACK
+from harness import SLACK, WAIT_MAX, poll
 from harness.driver import Failure
 
 MIB = 1 << 20
@@ -61,6 +61,9 @@ def test_a_watch_reports_a_long_outage_and_missed_changes(proxied, connect):
     with pytest.raises(Failure, match="^reset"):
         next_after_outage(client, watch)
     assert client.call("next", handle=watch) == ["put", "k", "3"]
+    poll(
+        "the reset is logged", lambda: any(line.startswith("watch was reset") for line in client.call("logs")), WAIT_MAX
+    )
 
 
 def next_after_outage(client, watch):

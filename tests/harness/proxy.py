@@ -16,6 +16,7 @@ class Proxy:
         self.loses_responses = self.refuses = False
         self.delay, self.starts_loss = 0, lambda: False
         self.sockets = []
+        self.dropped = set()
         self.listener = socket.create_server(("127.0.0.1", self.port))
         threading.Thread(target=self.accept, daemon=True).start()
 
@@ -36,14 +37,21 @@ class Proxy:
     def copy(self, source, sink, is_response):
         with contextlib.suppress(OSError):
             while data := source.recv(65536):
+                if source in self.dropped:
+                    continue
                 if is_response:
                     time.sleep(self.delay)
                     if self.loses_responses or self.starts_loss():
                         self.loses_responses = True
                         continue
                 sink.sendall(data)
-        with contextlib.suppress(OSError):
-            sink.shutdown(socket.SHUT_RDWR)
+        if source not in self.dropped:
+            with contextlib.suppress(OSError):
+                sink.shutdown(socket.SHUT_RDWR)
+
+    def drop_silently(self):
+        """Forward nothing more on the open connections, like a firewall that has forgotten them. New ones work."""
+        self.dropped.update(self.sockets)
 
     def disconnect(self):
         sockets, self.sockets = self.sockets, []
