@@ -27,7 +27,12 @@ def test_the_examples_of_a_page_run(proxied, page):
 
 def test_the_types_are_right(tmp_path):
     (tmp_path / "readme.py").write_text(python_of("clients/python/README.md"), encoding="utf-8")
-    files = [REPO / "clients/python/python/rushkv", REPO / "examples/service/service.py", "readme.py"]
+    files = [
+        REPO / "clients/python/python/rushkv",
+        REPO / "examples/service/service.py",
+        REPO / "examples/job_queue.py",
+        "readme.py",
+    ]
     run([sys.executable, "-m", "mypy", "--strict", *files], cwd=tmp_path, timeout=5 * WAIT_MAX)
 
 
