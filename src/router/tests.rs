@@ -202,7 +202,7 @@ async fn a_user_who_fills_the_queue_of_a_group_leaves_room_for_others() {
     let write =
         async |call: Call| node.router.write(Write::put("k", vec![7; 8000]), None, &call).await.result;
     // The group takes nothing from its queue while this procedure runs.
-    let (resume, resumed) = std::sync::mpsc::channel::<()>();
+    let (resume, resumed) = std::sync::mpsc::sync_channel::<()>(0);
     let (started, has_started) = tokio::sync::oneshot::channel();
     let stall = move |_: &mut crate::raft::Overlay| {
         let _ = started.send(());

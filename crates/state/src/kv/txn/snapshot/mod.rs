@@ -82,6 +82,7 @@ impl Opened {
 
 /// The result of each kind of [`Reading`].
 #[derive(Debug, Clone, PartialEq, BorshSerialize, BorshDeserialize)]
+#[allow(clippy::large_enum_variant)] // most reads have a report, so a box would only add an allocation
 pub enum Content {
     Report(Report),
     /// The node that has the pin.
