@@ -56,6 +56,7 @@ def test_one_command_turns_the_url_into_what_curl_and_node_js_need(cluster, scra
     ):
         assert cli("credentials", scratch / "wrong", env={"RUSHKV_URL": wrong}, ok=None).returncode != 0
     assert not (scratch / "wrong").exists()
+    assert cluster.token not in cli("credentials", cluster.url, env=env, cwd=scratch, ok=(2,)).stderr
 
 
 def test_the_prompt_explains_surprises(node, scratch):

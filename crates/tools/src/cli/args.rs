@@ -14,11 +14,13 @@ use rushkv_protocol::{input, units};
 
 /// See [`terminal::Synonyms`].
 pub const SYNONYMS: &terminal::Synonyms = &[
-    ("set", "put KEY VALUE"),
+    ("set", "put KEY VALUE, with --ttl TIME before the key for EX, and --if-absent for NX"),
+    ("mset", "txn --then 'put KEY VALUE' --then 'put KEY VALUE'"),
+    ("mget", "txn --then 'get KEY' --then 'get KEY'"),
     ("setex", "put --ttl TIME KEY VALUE"),
     ("setnx", "put --if-absent KEY VALUE"),
     ("expire", "touch KEY TIME"),
-    ("keys", "scan --keys-only PREFIX"),
+    ("keys", "scan --keys-only PREFIX, without *"),
     ("ls", "scan PREFIX"),
     ("rm", "delete KEY"),
     ("incrby", "incr KEY N"),

@@ -18,7 +18,7 @@ pub(super) fn after_no_match(prefix: Option<&[u8]>, printer: &mut Printer) {
     let hint = match prefix {
         Some(b"0") => "0 is a prefix, and no cursor; without a prefix, scan lists all keys".into(),
         Some(prefix) if prefix.contains(&b'*') => {
-            format!("no key starts with {}; a prefix is no pattern, so end it before the *", escape(prefix))
+            format!("{} is a prefix, and no pattern; end it before the *", escape(prefix))
         }
         _ => return,
     };
@@ -28,24 +28,33 @@ pub(super) fn after_no_match(prefix: Option<&[u8]>, printer: &mut Printer) {
 /// Returns a hint for a put whose value is the rest of a line. Scripts store JSON strings, so quotes only count at the prompt.
 pub(super) fn of_put(put: &Put, is_at_prompt: bool) -> Option<String> {
     let value = put.value.as_ref().filter(|_| put.raw)?.to_str()?;
-    let words: Vec<&str> = value.split_whitespace().collect();
-    for (option, takes_number, flag) in SET_OPTIONS {
-        let is_meant = match (takes_number, &words[..]) {
-            (true, [_, .., word, number]) => {
-                word.eq_ignore_ascii_case(option) && number.parse::<u64>().is_ok()
-            }
-            (false, [_, .., word]) => word.eq_ignore_ascii_case(option),
-            _ => false,
-        };
-        if is_meant {
-            return Some(format!("hint: {option} was stored as part of the value; use put {flag} KEY VALUE"));
-        }
+    let mut words: Vec<&str> = value.split_whitespace().collect();
+    let mut options = String::new();
+    let mut flags = String::new();
+    while let Some((option, takes_number, flag)) =
+        SET_OPTIONS.into_iter().find(|option| ends_with(&words, option))
+    {
+        words.truncate(words.len() - 1 - usize::from(takes_number));
+        options = format!("{option} {options}");
+        flags = format!("{flag} {flags}");
+    }
+    if !options.is_empty() {
+        return Some(format!("hint: {options}became part of the value; use put {flags}KEY VALUE"));
     }
     let is_quoted = value.len() > 1
         && ['"', '\''].iter().any(|quote| value.starts_with(*quote) && value.ends_with(*quote));
     (is_at_prompt && is_quoted).then(|| {
         "hint: the quotes were stored, too; the value is the rest of the line, so it needs none".into()
     })
+}
+
+/// Returns whether an option follows at least one word of the value.
+fn ends_with(words: &[&str], (option, takes_number, _): &(&str, bool, &str)) -> bool {
+    match (takes_number, words) {
+        (true, [_, .., word, number]) => word.eq_ignore_ascii_case(option) && number.parse::<u64>().is_ok(),
+        (false, [_, .., word]) => word.eq_ignore_ascii_case(option),
+        _ => false,
+    }
 }
 
 #[cfg(test)]
@@ -65,7 +74,7 @@ mod tests {
         for (line, part) in [
             ("put s alice EX 60", "--ttl"),
             ("put s alice px 500", "--ttl"),
-            ("put s alice EX 60 NX", "--if-absent"),
+            ("put s alice EX 60 NX", "put --ttl TIME --if-absent KEY"),
             ("put g \"hello world\"", "quotes"),
             ("put g 'hello'", "quotes"),
         ] {

@@ -3,16 +3,17 @@
 #![allow(clippy::unwrap_used)] // a panic fails the test
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 
 use rushkv_client::error::{Error, Reason};
 use rushkv_fake::{Act, Fake};
 use rushkv_protocol::error::to_status;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 fn start(fake: &Fake, words: &[&str]) -> Child {
     let mut command = Command::new(env!("CARGO_BIN_EXE_rushkv-cli"));
-    command.env_remove("RUSHKV_URL").args(["-s", &fake.address]).args(words);
+    command.env_remove("RUSHKV_URL").args(["-s", &fake.address]).args(words).process_group(0);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
@@ -98,13 +99,16 @@ async fn a_signal_ends_all_descendants_and_the_batch() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_process_outlives_a_tool_that_is_killed() {
     let fake = Fake::start().await;
-    let orphan = "(setsid sleep 600 &); echo; sleep 600; true";
+    // The loop waits until the guard has its own process group.
+    let orphan =
+        "(setsid sleep 600 &); until kill -s 0 -- -$PPID 2> /dev/null; do :; done; echo; sleep 600; true";
     // This process receives SIGTERM when the command has ended, and has a long time until SIGKILL.
     let straggler = "trap '' TERM; (while kill -0 $$ 2> /dev/null; do sleep 0.01; done; echo; sleep 600) &";
-    for (name, script) in [("first", orphan), ("second", straggler)] {
+    for (name, script) in [("orphan", orphan), ("group", orphan), ("straggler", straggler)] {
         let mut tool = start(&fake, &["lock", "--ttl", "1h", name, "--", "sh", "-c", script]);
         wait_until_started(&mut tool);
-        tool.kill().unwrap();
+        let kill = if name == "group" { kill_process_group } else { kill_process };
+        kill(Pid::from_child(&tool), Signal::KILL).unwrap();
         // This returns when all processes that have inherited the pipes have ended.
         tool.wait_with_output().unwrap();
     }

@@ -10,8 +10,9 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::future::select_ok;
 use rushkv_client::error::{Error, Reason};
 use rushkv_protocol::address::HostPort;
+use rushkv_protocol::cluster_url::SCHEME;
 use rushkv_protocol::private_file::PrivateFile;
-use rushkv_protocol::tls;
+use rushkv_protocol::{tls, token};
 use serde_json::json;
 
 use crate::cli::Session;
@@ -22,6 +23,12 @@ use crate::terminal::{Fault, Format, Outcome};
 const PEM_LINE_BYTES: usize = 64;
 
 pub(in crate::cli) async fn run(session: &mut Session, args: Credentials) -> Outcome {
+    let dir = args.dir.to_string_lossy();
+    if dir.contains(SCHEME) || dir.contains(token::PREFIX) {
+        return Err(Fault::Usage(
+            "the argument is a directory, such as ~/.rushkv; put the URL into RUSHKV_URL".into(),
+        ));
+    }
     let Some(url) = session.client.url() else {
         return Err(Fault::Usage(
             "this needs the URL of a secured cluster, without --ca-file or --secret-file; set RUSHKV_URL"

@@ -93,7 +93,8 @@ pub(in crate::cli) async fn scan(session: &mut Session, scan: Scan) -> Outcome {
     let prefix = scan.prefix.clone().or(scan.positional.clone()).map(bytes);
     let mut is_empty = true;
     let outcome = print_records(session, scan, &mut is_empty).await;
-    if is_empty && outcome.is_ok() {
+    let is_denied = matches!(&outcome, Err(Fault::Call(error)) if error.reason == Reason::PermissionDenied);
+    if is_empty && (outcome.is_ok() || is_denied) {
         hints::after_no_match(prefix.as_deref(), &mut session.printer);
     }
     if is_stale {
@@ -202,7 +203,9 @@ fn escape_value(value: &[u8]) -> String {
 }
 
 pub(super) fn no_such_key(key: &[u8]) -> Fault {
-    Fault::not_found(format!("key not found: {}", escape(key)))
+    let hint =
+        if key.ends_with(b"*") { "; a key is no pattern, so use scan or delete with --prefix" } else { "" };
+    Fault::not_found(format!("key not found: {}{hint}", escape(key)))
 }
 
 pub(super) fn key_object(key: &[u8]) -> Map<String, Value> {

@@ -12,7 +12,7 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, wait};
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, setpgid, wait};
 
 use crate::os;
 use crate::terminal::signals;
@@ -47,6 +47,8 @@ fn run(mut args: impl Iterator<Item = OsString>) -> io::Result<()> {
             return socket.write_all(&(-code).to_be_bytes());
         }
     };
+    // The command stays in the group of the tool. A SIGKILL for that group must leave the guard, for those that have left it.
+    let _ = setpgid(None, None);
     std::thread::Builder::new().spawn(move || kill_after_end_of(tool, command))?;
     // These writes only fail if the tool is gone, which the thread handles.
     let _ = socket.write_all(&command.as_raw_nonzero().get().to_be_bytes());

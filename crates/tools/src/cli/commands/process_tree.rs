@@ -1,4 +1,4 @@
-//! Runs a command below a [guard](super::guard), and keeps track of all processes that it starts.
+//! Runs a command below a [guard], and keeps track of all processes that it starts.
 //!
 //! The command stays in this process group, so that it can use the terminal. Its descendants may leave the group or lose
 //! their parents, so the guard adopts orphans if the system allows that. So does this process, in case the guard is killed.
