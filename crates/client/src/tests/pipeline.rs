@@ -140,6 +140,13 @@ async fn unread_calls_are_sent_to_the_same_server_without_a_pipeline() {
 async fn calls_on_a_pipeline_time_out() {
     let fake = with_pipelines(for_puts(|| Act::Hang)).await;
     let client = super::with_revision(client_with_pipeline(&fake).await);
+    let mut cancelled = Box::pin(client.put("k", "v"));
+    while fake.count("put") == 0 {
+        tokio::time::timeout(Duration::from_millis(1), &mut cancelled).await.unwrap_err();
+    }
+    drop(cancelled);
+    assert_eq!(client.inner.pool.all()[0].pipelined_calls(), 1, "the call counts until its response");
+
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!(error.reason, Reason::OutcomeUnknown, "{error:?}");
     assert!(!client.inner.pool.all()[0].has_pipeline(), "a connection that stays silent is replaced");
