@@ -201,7 +201,7 @@ def test_asyncio_has_the_same_methods(name):
     def signatures(module):
         methods = inspect.getmembers(getattr(module, name), inspect.isfunction)
         return {
-            it: re.sub(r"Awaitable\[_T]", "_T", str(inspect.signature(method)))
+            it: re.sub(r"(?:Awaitable\[|Coroutine\[Any, Any, )(\w+)]", r"\1", str(inspect.signature(method)))
             for it, method in methods
             if it[0] != "_"
         }

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import pickle
 import sys
 import threading
@@ -56,7 +57,26 @@ def test_a_former_holder_never_acts_for_its_successor(kv, key):
         with lock:
             lock.release()
             successor.submit(lock.acquire).result(WAIT_MAX)
+            assert not lock.held
         assert kv.exists(key)
+
+
+def test_a_lock_belongs_to_the_task_that_has_asked_for_it(shared, kv, key):
+    async def main():
+        lock = rushkv.asyncio.connect(shared.url, timeout=WAIT_MAX).lock(key)
+
+        async def successor():
+            await asyncio.wait_for(lock.acquire(), WAIT_MAX)
+            assert lock.held
+            await asyncio.wait_for(lock.release(), WAIT_MAX)
+
+        await asyncio.wait_for(lock.acquire(), WAIT_MAX)
+        kv.delete(key)
+        await asyncio.create_task(successor())
+        with pytest.raises(rushkv.LockLost):
+            await lock.release()
+
+    asyncio.run(main())
 
 
 def test_an_exit_stack_holds_a_lock_to_its_end(kv, key):
@@ -65,6 +85,13 @@ def test_an_exit_stack_holds_a_lock_to_its_end(kv, key):
         assert hasattr(lock, "__exit__")
         assert stack.enter_context(lock).held and kv.exists(key)
     assert not kv.exists(key)
+    # An exception from a signal handler can keep a stack from closing.
+    stack = contextlib.ExitStack()
+    stack.cycle = stack
+    stack.enter_context(lock)
+    del stack
+    gc.collect()
+    poll("the lock is released", lambda: not kv.exists(key), WAIT_MAX)
 
 
 @pytest.mark.parametrize("statement", ["lock", "registration"])
@@ -202,10 +229,64 @@ print(len(done), kv.get(key))
 """
 
 
-@pytest.mark.parametrize(
-    "patch", ["", "from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
-)
+PATCHES = ["", "from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
+
+
+@pytest.mark.parametrize("patch", PATCHES)
 def test_more_threads_can_wait_than_there_are_file_descriptors(shared, key, patch):
     argv = [sys.executable, "-Wignore", "-c", patch + MANY_THREADS, key]
     done = run(argv, env={"RUSHKV_URL": shared.url}, timeout=2 * WAIT_MAX)
     assert (done.stdout, done.stderr) == ("500 b'500'\n", "")
+
+
+FINALIZER = """
+import sys, threading, rushkv
+kv, key = rushkv.connect(timeout=60), sys.argv[1]
+# The next thread is then the one that reads for all.
+rushkv._waiting._OWN_WAKERS_MAX = 0
+rushkv._logs._forwarder.is_started = True
+
+def call_while_reading(frame, event, _):
+    if event == "call" and frame.f_code.co_name == "_read_until":
+        sys.settrace(None)
+        print(kv.add(key))
+
+def work():
+    sys.settrace(call_while_reading)
+    kv.get(key)
+
+thread = threading.Thread(target=work)
+thread.start()
+thread.join()
+"""
+
+
+@pytest.mark.parametrize("patch", PATCHES)
+def test_a_finalizer_can_make_a_call_in_the_middle_of_a_wait(shared, key, patch):
+    argv = [sys.executable, "-Wignore", "-c", patch + FINALIZER, key]
+    assert run(argv, env={"RUSHKV_URL": shared.url}, timeout=WAIT_MAX).stdout == "1\n"
+
+
+LOSSES = """
+import logging, sys, time, rushkv
+kv, key, lines = rushkv.connect(timeout=60), sys.argv[1], []
+
+class Faulty(logging.Handler):
+    def emit(self, record):
+        lines.append(record.getMessage())
+        raise OSError
+
+logging.getLogger("rushkv").addHandler(Faulty())
+for count in (1, 2):
+    kv.lock(key).acquire()
+    kv.delete(key)
+    while sum(line.startswith("lock was lost") for line in lines) < count:
+        kv.get(key)
+if "gevent" in sys.modules:
+    sys.modules["gevent"].wait()
+"""
+
+
+@pytest.mark.parametrize("patch", PATCHES)
+def test_logging_outlasts_a_faulty_handler_and_delays_no_exit(shared, key, patch):
+    run([sys.executable, "-Wignore", "-c", patch + LOSSES, key], env={"RUSHKV_URL": shared.url}, timeout=WAIT_MAX)

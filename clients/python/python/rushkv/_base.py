@@ -6,7 +6,6 @@ import asyncio
 import functools
 import itertools
 import os
-import threading
 import time
 import weakref
 from collections import deque
@@ -34,7 +33,7 @@ from ._arguments import (
 from ._errors import ConditionFailed, Error, LockLost, LockTaken, from_native
 from ._operations import Add, Condition, Delete, Put, Write, all_of
 from ._values import Call, Event, Record
-from ._waiting import block
+from ._waiting import block, current_thread
 
 _C = TypeVar("_C", bound="BaseClient")
 Fields = tuple[Any, ...]
@@ -75,12 +74,12 @@ def _from_environment(ca_file: Path | None, token_file: Path | None) -> tuple[st
     return url or os.environ.get("RUSHKV_SERVER") or "localhost:8080", ca_file, token_file
 
 
-def _caller() -> object:
+def caller() -> object:
     """Return the task or the thread that is running."""
     try:
-        return asyncio.current_task() or threading.current_thread()
+        return asyncio.current_task() or current_thread()
     except RuntimeError:
-        return threading.current_thread()
+        return current_thread()
 
 
 class _Observation:
@@ -94,6 +93,7 @@ class _Observation:
             self._manager.__enter__()
 
     def __exit__(self, *exception: Any) -> None:
+        _logs.forward()
         if self._manager is not None:
             self._manager.__exit__(*exception)
 
@@ -107,10 +107,14 @@ def _root_client(kind: type[BaseClient], url: str, **settings: Any) -> BaseClien
     return kind(url, **settings)
 
 
-def _unpickle_client(kind: type[BaseClient], settings: dict[str, Any], timeout: float, hook: Hook | None) -> BaseClient:
+def _unpickle_client(kind: Any, settings: dict[str, Any], timeout: float, hook: Hook | None) -> BaseClient:
     client = _root_client(kind, **settings).with_timeout(timeout)
     client._on_call = hook
     return client
+
+
+of_environment: weakref.WeakValueDictionary[int, BaseClient] = weakref.WeakValueDictionary()
+"""The clients that were given no URL. The fixtures of pytest point them to their node."""
 
 
 class BaseClient:
@@ -129,6 +133,7 @@ class BaseClient:
         for name, path in ("ca_file", ca_file), ("token_file", token_file):
             if path is not None and not isinstance(path, (str, os.PathLike)):
                 raise wrong_type(name, "a path", path)
+        is_of_environment = url is None
         if url is None:
             url, ca_file, token_file = _from_environment(ca_file, token_file)
         # A child reads the files again, maybe in another directory.
@@ -148,6 +153,8 @@ class BaseClient:
         self._timeout = duration("timeout", timeout) / 1000
         self._parent: BaseClient | None = None
         self._streams: weakref.WeakValueDictionary[int, Stream | BaseLiveMap] = weakref.WeakValueDictionary()
+        if is_of_environment:
+            of_environment[id(self)] = self
 
     def with_timeout(self: _C, timeout: Seconds) -> _C:
         """Return a client that shares the connections of this one, but has another timeout. Closing it only ends what it has begun."""
@@ -155,6 +162,8 @@ class BaseClient:
         vars(other).update(vars(self))
         other._native, other._parent = self._native.with_timeout(duration("timeout", timeout)), self
         other._timeout = duration("timeout", timeout) / 1000
+        if id(self) in of_environment:
+            of_environment[id(other)] = other
         return other
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -163,7 +172,7 @@ class BaseClient:
 
     def _observe(self, operation: str, key: Key | None = None) -> _Observation:
         """Return the context of a call that the application makes."""
-        _logs.start()
+        _logs.forward()
         if self._on_call is None:
             return _UNOBSERVED
         return _Observation(self._on_call(Call(operation, None if key is None else binary("key", key))))
@@ -336,7 +345,7 @@ class BaseLiveMap(Mapping[Key, bytes]):
 
     def _current(self) -> _native.LiveMap:
         if (resumption := self._native.resumption()) is not None:
-            _logs.start()
+            _logs.forward()
             block(resumption)
         return self._native
 
@@ -382,12 +391,12 @@ class BaseLiveMap(Mapping[Key, bytes]):
         self._native.close()
 
     def _wait(self, timeout: Seconds | None) -> _native.Call[bool]:
-        _logs.start()
-        return self._native.changed(self._seen_by.setdefault(_caller(), self._seen), wait_limit("timeout", timeout))
+        _logs.forward()
+        return self._native.changed(self._seen_by.setdefault(caller(), self._seen), wait_limit("timeout", timeout))
 
     def _take_changes(self) -> bool:
-        seen = self._seen_by[_caller()]
-        version = self._seen = self._seen_by[_caller()] = self._native.version()
+        seen = self._seen_by[caller()]
+        version = self._seen = self._seen_by[caller()] = self._native.version()
         return version != seen
 
 
@@ -399,19 +408,27 @@ class BaseLock:
         self._terms = (None if value is None else stored(value), duration("ttl", ttl), wait_limit("wait", wait))
         # The thread or task of each acquisition that has not been released. There are several only after a loss.
         self._holders: dict[_native.Lock, object] = {}
+        # All threads and tasks that have ever had one.
+        self._acquirers: weakref.WeakSet[object] = weakref.WeakSet()
 
-    def __getstate__(self) -> dict[str, object]:
+    def __reduce__(self) -> tuple[object, ...]:
         """Another process gets a lock that it has not acquired."""
-        return {**vars(self), "_holders": {}}
+        value, ttl, wait = self._terms
+        return type(self), (self._client, self._name, ttl / 1000, None if wait is None else wait / 1000, value)
 
-    @property
-    def _native(self) -> _native.Lock | None:
-        """The caller's acquisition. Others get the oldest, so that a helper of a former holder never acts for its successor."""
-        holders = [(native, holder) for native, holder in self._holders.copy().items() if not native.has_ended()]
-        caller = _caller()
+    def _acquisition(self, asker: object) -> _native.Lock | None:
+        """Return that of a thread or task. One that has never had any is a helper, and gets the oldest.
+
+        So neither a former holder nor its helper acts for the successor.
+        """
+        is_helper = asker not in self._acquirers
+        found = [
+            native
+            for native, holder in self._holders.copy().items()
+            if not native.has_ended() and (is_helper or holder is asker)
+        ]
         # In a forked child, an acquisition of the parent comes last.
-        holders.sort(key=lambda pair: (pair[0].is_inherited(), pair[1] is not caller))
-        return holders[0][0] if holders else None
+        return min(found, key=lambda native: native.is_inherited(), default=None)
 
     @property
     def held(self) -> bool:
@@ -421,38 +438,38 @@ class BaseLock:
     @property
     def time_left(self) -> float:
         """The seconds for which the lock is held even if all renewals fail from now on."""
-        native = self._native
+        native = self._acquisition(caller())
         return 0.0 if native is None else native.seconds_left()
 
     @property
     def fencing_token(self) -> int:
         """A number that is larger than that of all earlier holders. A resource that remembers it can reject them."""
-        return self._acquired().fencing_token
+        return self._acquired(caller()).fencing_token
 
     @property
     def condition(self) -> Condition:
         """The condition for a `txn` that must only run while this holder has the lock."""
-        return Condition(self._acquired().condition)
+        return Condition(self._acquired(caller()).condition)
 
-    def _acquired(self) -> _native.Lock:
-        native = self._native
+    def _acquired(self, asker: object) -> _native.Lock:
+        native = self._acquisition(asker)
         if native is None:
-            raise RuntimeError("the lock has not been acquired, or has been released")
+            raise RuntimeError("this thread or task has not acquired the lock, or has released it")
         return native
 
-    def _start_acquiring(self) -> _native.Call[_native.Lock]:
-        caller = _caller()
+    def _start_acquiring(self, asker: object) -> _native.Call[_native.Lock]:
         for native, holder in self._holders.copy().items():
-            if holder is caller and (native.has_ended() or native.is_inherited()):
+            if holder is asker and (native.has_ended() or native.is_inherited()):
                 self._holders.pop(native, None)
-            elif holder is caller:
+            elif holder is asker:
                 raise RuntimeError("this thread or task has acquired the lock already; use either with or acquire()")
         return self._client._native.lock(self._name, *self._terms)
 
-    def _keep(self, native: _native.Lock, statement: _with.Statement | None) -> None:
+    def _keep(self, native: _native.Lock, holder: object, statement: _with.Statement | None) -> None:
         if statement is not None:
             statement.own(native)
-        self._holders[native] = _caller()
+        self._acquirers.add(holder)
+        self._holders[native] = holder
         _exit.keep(native, self._client)
 
     def _give_up(self, native: _native.Lock | None, error: BaseException) -> None:
@@ -464,7 +481,7 @@ class BaseLock:
     def _to_release(self, statement: _with.Statement | None) -> _native.Lock | None:
         """Return what `__exit__` has to release. The body of the statement may have done that."""
         if statement is None or statement.lease is None:
-            return self._native
+            return self._acquisition(caller())
         return statement.lease if statement.lease in self._holders else None
 
     def _start_releasing(self, native: _native.Lock) -> tuple[bool, _native.Call[object]] | None:

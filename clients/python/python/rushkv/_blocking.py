@@ -34,6 +34,7 @@ from ._base import (
     BaseTransaction,
     BaseWatch,
     Hook,
+    caller,
 )
 from ._errors import ConditionFailed, Error, LockLost, SnapshotExpired
 from ._operations import (
@@ -281,7 +282,7 @@ class Client(BaseClient):
         while True:
             try:
                 with self.snapshot(*prefixes, keys=keys, start=start, end=end) as snapshot:
-                    return cast(_T, finished(function(snapshot)))
+                    return finished(function(snapshot))
             except SnapshotExpired:
                 if time.monotonic() >= deadline:
                     raise
@@ -441,7 +442,8 @@ class Lock(BaseLock):
     """The result of `lock`. Only one holder has it at a time, in any thread or process. Waiters get it in their order of arrival.
 
     It is renewed in the background until you release it or the process exits. A forked child does not hold it.
-    Threads and tasks can share the object, and then take turns.
+    Threads and tasks can share the object, and then take turns. Each sees only its own acquisition. One that has
+    never acquired it acts for the holder.
     """
 
     def acquire(self) -> Lock:
@@ -450,15 +452,15 @@ class Lock(BaseLock):
         Raises:
             LockTaken: Someone else held it during the whole wait.
         """
-        return self._acquire(None)
+        return self._acquire(caller(), None)
 
-    def _acquire(self, statement: _with.Statement | None) -> Lock:
-        call = self._start_acquiring()
+    def _acquire(self, holder: object, statement: _with.Statement | None) -> Lock:
+        call = self._start_acquiring(holder)
         native = None
         try:
             with self._client._observe("lock", self._name):
                 native = block(call)
-            self._keep(native, statement)
+            self._keep(native, holder, statement)
         except BaseException as error:
             self._give_up(native, error)
             raise
@@ -470,7 +472,7 @@ class Lock(BaseLock):
         Raises:
             LockLost: It was lost before.
         """
-        self._release(self._acquired())
+        self._release(self._acquired(caller()))
 
     def _release(self, native: _native.Lock) -> None:
         if (started := self._start_releasing(native)) is not None:
@@ -485,11 +487,11 @@ class Lock(BaseLock):
     def wait_until_lost(self, timeout: Seconds | None = None) -> bool:
         """Wait until the lock is no longer held. Return False after the timeout."""
         limit = wait_limit("timeout", timeout)
-        native = self._native
+        native = self._acquisition(caller())
         return native is None or native.seconds_left() == 0 or block(native.lost(limit))
 
     def __enter__(self) -> Lock:
-        return self._acquire(_with.begin(self))
+        return self._acquire(caller(), _with.begin(self))
 
     @_with.exit_method
     def __exit__(

@@ -1,4 +1,8 @@
-"""Passes the events of the native module to the logger `rushkv`. A thread does this, because a lock can be lost between two calls."""
+"""Passes the events of the native module to the logger `rushkv`.
+
+A thread does this, because a lock can be lost between two calls. With green threads, each call does it instead: a thread that
+never ends would keep `gevent.wait` from returning, and would continue in a forked child.
+"""
 
 from __future__ import annotations
 
@@ -7,40 +11,45 @@ import contextlib
 import logging
 import os
 import threading
+import time
 
 from . import _native
-from ._waiting import block
+from ._waiting import block, green_library
 
 _logger = logging.getLogger("rushkv")
+
+# How long the exit waits for slow handlers.
+_EXIT_SECONDS = 2
 
 
 class _Forwarder:
     def __init__(self) -> None:
         self.is_started = False
-        self.is_stopped = False
-        self.logging = threading.RLock()
+        self.stops_at = float("inf")
+        self.logging = threading.Lock()
 
     def run(self) -> None:
-        # A green thread continues in a forked child, where its call fails.
-        with contextlib.suppress(RuntimeError):
-            while not self.is_stopped:
-                block(_native.wait_for_logs())
+        while self.stops_at == float("inf"):
+            block(_native.wait_for_logs())
+            with self.logging:
                 self.flush()
 
-    def flush(self, is_last: bool = False) -> None:
-        with self.logging:
-            if not self.is_stopped:
-                for level, line in _native.take_logs():
+    def flush(self) -> None:
+        for level, line in _native.take_logs():
+            if time.monotonic() < self.stops_at:
+                # A faulty handler must neither end the thread, nor fail a call.
+                with contextlib.suppress(Exception):
                     _logger.log(level, "%s", line)
-            self.is_stopped |= is_last
 
 
 _forwarder = _Forwarder()
 
 
-def start() -> None:
-    """Start the thread of this process, unless it is running."""
-    if not _forwarder.is_started:
+def forward() -> None:
+    """Make sure that events are logged. Call this around each wait."""
+    if green_library() is not None:
+        _forwarder.flush()
+    elif not _forwarder.is_started:
         _forwarder.is_started = True
         # The exit of the interpreter allows no new thread.
         with contextlib.suppress(RuntimeError):
@@ -49,8 +58,10 @@ def start() -> None:
 
 @atexit.register
 def _stop() -> None:
-    """The interpreter would abort if it ended the thread in the middle of a write to stderr."""
-    _forwarder.flush(is_last=True)
+    """Keep the lock, because the interpreter would abort if it ended the thread in the middle of a write to stderr."""
+    _forwarder.stops_at = time.monotonic() + _EXIT_SECONDS
+    if _forwarder.logging.acquire(timeout=_EXIT_SECONDS):
+        _forwarder.flush()
 
 
 def _after_fork() -> None:

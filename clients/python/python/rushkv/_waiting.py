@@ -37,11 +37,24 @@ class _SharedWaker:
     """Lets any number of threads, or of green threads, wait with one waker. One of them reads it, and wakes the others."""
 
     def __init__(self, new_event: Callable[[], Any], wait_readable: Callable[[int], object]) -> None:
-        self._waker, self._new_event, self._wait_readable = _native.Waker(), new_event, wait_readable
+        self._waker = _native.Waker()
+        self._new_event = new_event
+        self._wait_readable = wait_readable
         self._waiting: dict[int, Any] = {}
         self._reading = threading.Lock()
+        self._callers: set[object] = set()
 
-    def run(self, call: _native.Call[object]) -> None:
+    def run(self, call: _native.Call[object], caller: object) -> None:
+        # The garbage collector can run a finalizer in the middle of a wait. Its call must not wait for that one.
+        if caller in self._callers:
+            return _run_alone(call, _native.Waker(), self._wait_readable)
+        try:
+            self._callers.add(caller)
+            self._run(call)
+        finally:
+            self._callers.discard(caller)
+
+    def _run(self, call: _native.Call[object]) -> None:
         ticket = next(_tickets)
         event = self._waiting[ticket] = self._new_event()
         try:
@@ -115,43 +128,56 @@ def _wait_on_eventlet(descriptor: int) -> None:
         sys.modules["eventlet.hubs"].trampoline(descriptor, read=True, timeout=_CHECK_SECONDS, timeout_exc=_Timeout)
 
 
-def _waker_of_green_threads() -> _SharedWaker | None:
-    """Return None unless gevent or eventlet has patched the standard library."""
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
-    if gevent is not None and "select" in getattr(gevent, "saved", ()):
-        hubs, events, wait = "gevent", "gevent.event", _wait_on_gevent
-    elif eventlet is not None and "select" in getattr(eventlet, "already_patched", ()):
-        hubs, events, wait = "eventlet.hubs", "eventlet.green.threading", _wait_on_eventlet
-    else:
-        return None
-    hub = sys.modules[hubs].get_hub()
+def green_library() -> str | None:
+    """Return `gevent` or `eventlet` if it has patched the standard library."""
+    if "select" in getattr(sys.modules.get("gevent.monkey"), "saved", ()):
+        return "gevent"
+    if "select" in getattr(sys.modules.get("eventlet.patcher"), "already_patched", ()):
+        return "eventlet"
+    return None
+
+
+def current_thread() -> object:
+    """Return the thread, or the green thread, that is running."""
+    return threading.current_thread() if green_library() is None else sys.modules["greenlet"].getcurrent()
+
+
+def _waker_of_green_threads(library: str) -> _SharedWaker:
+    hub = sys.modules["gevent" if library == "gevent" else "eventlet.hubs"].get_hub()
     if hub not in _wakers.for_hubs:
-        if hubs == "gevent":
+        if library == "gevent":
             importlib.import_module("gevent.socket")
-        _wakers.for_hubs[hub] = _SharedWaker(importlib.import_module(events).Event, wait)
+            waker = _SharedWaker(importlib.import_module("gevent.event").Event, _wait_on_gevent)
+        else:
+            waker = _SharedWaker(importlib.import_module("eventlet.green.threading").Event, _wait_on_eventlet)
+        _wakers.for_hubs[hub] = waker
     return _wakers.for_hubs[hub]
 
 
+def _run_alone(call: _native.Call[object], waker: _native.Waker, wait_readable: Callable[[int], object]) -> None:
+    ticket = next(_tickets)
+    call.start(waker, ticket)
+    while True:
+        wait_readable(waker.fileno())
+        # Other tickets are those of earlier calls that were interrupted.
+        if ticket in waker.drain():
+            return
+
+
 def _run(call: _native.Call[object]) -> None:
-    if (shared := _waker_of_green_threads()) is not None:
-        return shared.run(call)
+    if (library := green_library()) is not None:
+        return _waker_of_green_threads(library).run(call, current_thread())
     wakers = _wakers
     try:
         waker = wakers.idle.pop()
     except IndexError:
-        # The main thread never shares, because a signal handler can interrupt it anywhere, and start a wait of its own.
+        # The main thread never shares, because a signal handler can raise an exception anywhere in it.
         if next(wakers.created) >= _OWN_WAKERS_MAX and threading.current_thread() is not threading.main_thread():
             shared = wakers.for_threads = wakers.for_threads or _SharedWaker(threading.Event, _poll)
-            return shared.run(call)
+            return shared.run(call, threading.get_ident())
         waker = _native.Waker()
     try:
-        ticket = next(_tickets)
-        call.start(waker, ticket)
-        while True:
-            _poll(waker.fileno())
-            # Other tickets are those of earlier calls that were interrupted.
-            if ticket in waker.drain():
-                return
+        _run_alone(call, waker, _poll)
     finally:
         if len(wakers.idle) < _OWN_WAKERS_MAX:
             wakers.idle.append(waker)

@@ -20,20 +20,23 @@ _F = TypeVar("_F")
 # Nothing can run between the lookup of `__exit__` and the start of `__enter__`, except other threads and signal handlers.
 _latest = threading.local()
 
+# The garbage collector would skip the callback of a weak reference that is garbage itself.
+_references: dict[_exit.Lease, object] = {}
+
 
 class Statement:
     """One run of a `with` statement."""
 
-    def __init__(self) -> None:
+    def __init__(self, subject: object) -> None:
+        self.subject = subject
         self.exit_method: Callable[[], object] = lambda: None
         self.lease: Any = None
-        self._callbacks: list[object] = []
 
     def own(self, lease: _exit.Lease) -> None:
         """End the lease when the statement ends."""
-        # Neither callback has any bytecode that a signal handler could interrupt.
-        forget = functools.partial(_exit.held.pop, lease)
-        self._callbacks = [weakref.ref(self.exit_method(), callback) for callback in (lease.end, forget)]
+        # No callback has any bytecode that a signal handler could interrupt.
+        callbacks = (lease.end, functools.partial(_exit.held.pop, lease), functools.partial(_references.pop, lease))
+        _references[lease] = [weakref.ref(self.exit_method(), callback) for callback in callbacks]
         self.lease = lease
 
 
@@ -42,11 +45,10 @@ class _ExitMethod:
         self._function = function
 
     def __get__(self, instance: object, kind: type | None = None) -> Callable[..., object]:
+        statement = Statement(kind if instance is None else instance)
         # An `ExitStack` looks at the class.
-        if instance is None:
-            return self._function
-        statement = Statement()
-        method = functools.partial(self._function, instance, statement=statement)
+        arguments = () if instance is None else (instance,)
+        method = functools.partial(self._function, *arguments, statement=statement)
         statement.exit_method = _latest.method = weakref.ref(method)
         return method
 
@@ -63,4 +65,5 @@ else:
 def begin(instance: object) -> Statement | None:
     """Return the statement that is calling `__enter__`, if there is one."""
     method = vars(_latest).pop("method", lambda: None)()
-    return method.keywords["statement"] if method is not None and method.args[0] is instance else None
+    statement = None if method is None else method.keywords["statement"]
+    return statement if statement is not None and statement.subject in (instance, type(instance)) else None

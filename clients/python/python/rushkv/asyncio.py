@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from types import TracebackType
 from typing import Any, TypeVar, cast
 
@@ -40,6 +40,7 @@ from ._base import (
     BaseTransaction,
     BaseWatch,
     Hook,
+    caller,
 )
 from ._errors import ConditionFailed, Error, LockLost, SnapshotExpired
 from ._operations import (
@@ -449,36 +450,39 @@ class Lock(BaseLock):
     """The result of `lock`. Only one holder has it at a time, in any thread or process. Waiters get it in their order of arrival.
 
     It is renewed in the background until you release it or the process exits. A forked child does not hold it.
-    Threads and tasks can share the object, and then take turns.
+    Threads and tasks can share the object, and then take turns. Each sees only its own acquisition. One that has
+    never acquired it acts for the holder.
     """
 
-    async def acquire(self) -> Lock:
+    # These three note their task when they are called, because `asyncio.wait_for` and `gather` can run them in another.
+
+    def acquire(self) -> Coroutine[Any, Any, Lock]:
         """Wait for the lock, and return it.
 
         Raises:
             LockTaken: Someone else held it during the whole wait.
         """
-        return await self._acquire(None)
+        return self._acquire(caller(), None)
 
-    async def _acquire(self, statement: _with.Statement | None) -> Lock:
-        call = self._start_acquiring()
+    async def _acquire(self, holder: object, statement: _with.Statement | None) -> Lock:
+        call = self._start_acquiring(holder)
         native = None
         try:
             with self._client._observe("lock", self._name):
                 native = await wait_for(call)
-            self._keep(native, statement)
+            self._keep(native, holder, statement)
         except BaseException as error:
             self._give_up(native, error)
             raise
         return self
 
-    async def release(self) -> None:
+    def release(self) -> Coroutine[Any, Any, None]:
         """Release the lock. If the cluster does not respond, it expires.
 
         Raises:
             LockLost: It was lost before.
         """
-        await self._release(self._acquired())
+        return self._release(self._acquired(caller()))
 
     async def _release(self, native: _native.Lock) -> None:
         if (started := self._start_releasing(native)) is not None:
@@ -490,14 +494,15 @@ class Lock(BaseLock):
                 failure = error
             self._end_releasing(was_held, failure)
 
-    async def wait_until_lost(self, timeout: Seconds | None = None) -> bool:
+    def wait_until_lost(self, timeout: Seconds | None = None) -> Coroutine[Any, Any, bool]:
         """Wait until the lock is no longer held. Return False after the timeout."""
-        limit = wait_limit("timeout", timeout)
-        native = self._native
+        return self._wait_until_lost(self._acquisition(caller()), wait_limit("timeout", timeout))
+
+    async def _wait_until_lost(self, native: _native.Lock | None, limit: int | None) -> bool:
         return native is None or native.seconds_left() == 0 or await wait_for(native.lost(limit))
 
     async def __aenter__(self) -> Lock:
-        return await self._acquire(_with.begin(self))
+        return await self._acquire(caller(), _with.begin(self))
 
     @_with.exit_method
     async def __aexit__(
