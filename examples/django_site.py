@@ -14,7 +14,7 @@ REQUESTS_PER_MINUTE = int(os.environ.get("REQUESTS_PER_MINUTE", 10))
 settings.configure(
     # Only these two settings are about RushKV.
     CACHES={"default": {"BACKEND": "rushkv.django.Cache", "OPTIONS": {"prefix": "app/django/"}}},
-    SESSION_ENGINE="django.contrib.sessions.backends.cache",
+    SESSION_ENGINE="rushkv.django",
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
     ROOT_URLCONF=__name__,
     ALLOWED_HOSTS=["localhost", "127.0.0.1"],

@@ -55,6 +55,7 @@ SUITE = """
 from django.test import TestCase, override_settings
 from cache import tests as cache
 from sessions_tests import tests as sessions
+from rushkv.django import SessionStore
 
 BACKEND = {"BACKEND": "rushkv.django.Cache", "LOCATION": URL}
 
@@ -66,6 +67,9 @@ class CacheTests(cache.BaseCacheTests, TestCase):
 
 @override_settings(CACHES={"default": BACKEND})
 class CacheSessionTests(sessions.CacheSessionTests): pass
+
+class OwnSessionTests(CacheSessionTests):
+    backend = SessionStore
 
 @override_settings(CACHES={"default": BACKEND})
 class CacheDBSessionTests(sessions.CacheDBSessionTests): pass
@@ -86,6 +90,17 @@ def test_the_tests_of_django_pass(shared, tmp_path):
     report = run(argv, cwd=tests, timeout=10 * WAIT_MAX).stderr
     print(report)
     assert report.count("... ok") > 150 and report.count("... skipped") == 3
+
+
+def test_an_outage_logs_nobody_out():
+    code = f"""if True:
+        from django.conf import settings
+        options = {{"BACKEND": "rushkv.django.Cache", "LOCATION": "127.0.0.1:{free_port()}", "OPTIONS": {{"timeout": 0.1}}}}
+        settings.configure(CACHES={{"default": options}})
+        import rushkv.django
+        rushkv.django.SessionStore("a" * 32).get("user")
+    """
+    assert "rushkv.Unavailable" in run([sys.executable, "-c", code], ok=(1,)).stderr
 
 
 def test_an_application_loses_no_request_when_a_node_is_killed(cluster):

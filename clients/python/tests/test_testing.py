@@ -12,6 +12,16 @@ from rushkv.testing import Node
 
 TESTS = """
 import rushkv
+from django.conf import settings
+from django.core.cache import cache
+
+settings.configure(CACHES={"default": {"BACKEND": "rushkv.django.Cache"}})
+early = rushkv.connect().with_timeout(60)
+
+def test_clients_from_the_import(rushkv_client):
+    early.put("visits", 7)
+    cache.set("visits", 7)
+    assert len(list(rushkv_client.scan())) == 2
 
 def test_first(rushkv_client):
     assert rushkv_client.add("visits") == 1 and rushkv.connect().add("visits") == 2
@@ -29,7 +39,7 @@ def programs(monkeypatch):
 def test_each_test_starts_without_keys_and_reaches_no_other_cluster(shared, tmp_path):
     (tmp_path / "test_app.py").write_text(TESTS, encoding="utf-8")
     env = {"RUSHKV_BIN": str(binary("rushkv").parent), "RUSHKV_URL": shared.url, "RUSHKV__ADDR": "192.0.2.1:1"}
-    assert "2 passed" in run([sys.executable, "-m", "pytest"], cwd=tmp_path, env=env, timeout=2 * WAIT_MAX).stdout
+    assert "3 passed" in run([sys.executable, "-m", "pytest"], cwd=tmp_path, env=env, timeout=2 * WAIT_MAX).stdout
     assert shared.read("visits") is None
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from ._base import of_environment
 from ._blocking import Client, connect
 from .testing import Node
 
@@ -19,10 +20,15 @@ def _rushkv_server() -> Iterator[Node]:
 
 @pytest.fixture
 def rushkv_node(_rushkv_server: Node, monkeypatch: pytest.MonkeyPatch) -> Node:
-    """A node without keys. `rushkv.connect()` and the tools use it instead of any cluster in the environment."""
+    """A node without keys. The tools and all clients without a URL use it instead of any cluster in the environment."""
     for variable in ("RUSHKV_URL", "RUSHKV_CA_FILE", "RUSHKV_TOKEN_FILE"):
         monkeypatch.delenv(variable, raising=False)
     monkeypatch.setenv("RUSHKV_SERVER", _rushkv_server.url)
+    # Modules create their clients when pytest imports them. These would write to the cluster of the developer.
+    own = connect(_rushkv_server.url)
+    for client in filter(None, (reference() for reference in of_environment.valuerefs())):
+        monkeypatch.setattr(client, "_native", own.with_timeout(client._timeout)._native)
+        monkeypatch.setattr(client, "_settings", own._settings)
     _rushkv_server.clear()
     return _rushkv_server
 

@@ -1,7 +1,7 @@
-"""A cache backend for Django, which also serves its sessions.
+"""A cache backend for Django, and a session engine on top of it.
 
     CACHES = {"default": {"BACKEND": "rushkv.django.Cache"}}
-    SESSION_ENGINE = "django.contrib.sessions.backends.cache"
+    SESSION_ENGINE = "rushkv.django"
 
 `LOCATION` is the URL of the cluster, by default `$RUSHKV_URL`. `OPTIONS` can have `prefix`, by default `django/`, and the
 keywords of `rushkv.connect`.
@@ -18,6 +18,7 @@ from typing import Any
 from urllib.parse import quote
 
 from asgiref.sync import sync_to_async
+from django.contrib.sessions.backends import cache as sessions  # type: ignore[import-untyped]
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache  # type: ignore[import-untyped]
 from django.core.exceptions import ImproperlyConfigured  # type: ignore[import-untyped]
 
@@ -63,7 +64,8 @@ class Cache(BaseCache):  # type: ignore[misc]
         if not isinstance(prefix, str) or not prefix:
             raise ImproperlyConfigured(f"the option prefix is {prefix!r}; use some text, such as 'app/django/'")
         # Caches with different values of KEY_PREFIX never clear each other's keys.
-        self._prefix = f"{prefix.removesuffix('/')}/{quote(str(self.key_prefix), safe='')}/".encode()
+        name = f"cache-{quote(str(self.key_prefix), safe='')}" if self.key_prefix else "cache"
+        self._prefix = f"{prefix.removesuffix('/')}/{name}/".encode()
         try:
             self.client = _connect((location if isinstance(location, str) else ",".join(location)) or None, **options)
             """The client of this cache, for locks and all other calls."""
@@ -126,11 +128,8 @@ class Cache(BaseCache):  # type: ignore[misc]
         ttl = self._ttl(timeout)
         if ttl == 0:
             return not self.client.exists(name)
-        try:
-            self.client.put(name, _encode(value), ttl=ttl, if_absent=True)
-        except rushkv.ConditionFailed:
-            return False
-        return True
+        # With `if_absent`, each key that exists would be an error in the traces.
+        return self.client.txn(when=[rushkv.Absent(name)], then=[rushkv.Put(name, _encode(value), ttl=ttl)]).succeeded
 
     def touch(self, key: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         name = self._key(key, version)
@@ -174,3 +173,22 @@ class Cache(BaseCache):  # type: ignore[misc]
     def _delete_all(self, keys: Iterable[bytes]) -> None:
         for chunk in _chunks(keys):
             self.client.batch(map(rushkv.Delete, chunk))
+
+
+class SessionStore(sessions.SessionStore):  # type: ignore[misc]
+    """Django's own engine takes any failure for a missing session, and deletes the cookie. So an outage would log users out."""
+
+    def load(self) -> Any:
+        try:
+            session = self._cache.get(self.cache_key)
+        except (rushkv.Unavailable, rushkv.AccessDenied):
+            raise
+        except Exception:
+            # The key is invalid, or a class in the session no longer exists.
+            session = None
+        if session is None:
+            self._session_key = None
+        return session or {}
+
+    async def aload(self) -> Any:
+        return await sync_to_async(self.load)()
