@@ -51,6 +51,8 @@ def copy(source, target):
         for key, value, ttl_ms in read(source, fitting, "GET", "PTTL"):
             if ttl_ms > TTL_MS_MAX:
                 leave_out(key, "expires in more than 1000 years")
+            elif isinstance(value, Exception):
+                leave_out(key, "type has changed")
             # -2 means that the key is gone, and -1 that it does not expire.
             elif value is not None and ttl_ms != -2:
                 puts.append(rushkv.Put(key, value, ttl=None if ttl_ms < 0 else max(ttl_ms, 1) / 1000))

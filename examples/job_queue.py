@@ -9,6 +9,7 @@ of a job are in one partition, which makes a move as fast as a put, while differ
 
 import contextlib
 import dataclasses
+import inspect
 import json
 import logging
 import random
@@ -25,6 +26,8 @@ import rushkv
 # Workers choose at random among this many of the oldest jobs. If they all took the first, all but one would fail.
 CHOICES = 256
 IDLE_SECONDS = 0.5
+# A scan reads all these jobs, so keep large data under keys of its own. This also leaves room for an error.
+JOB_BYTES_MAX = 64 * 1024
 
 log = logging.getLogger("job_queue")
 
@@ -34,14 +37,17 @@ class Queue:
     kv: rushkv.Client
     prefix: str
     claim_seconds: float = 60
-    """A job that takes longer is run again by another worker."""
+    """Choose more than your longest job takes. A slower one counts as failed, and another worker runs it again."""
     attempts_max: int = 5
     retry_seconds: float = 1
     """The pause after the first failure. It doubles with each further one."""
 
     def add(self, payload: Any, delay: float = 0) -> None:
         """Add a job that runs after `delay` seconds. The payload is anything that JSON can store."""
-        self.kv.put(self._due(delay, "{" + uuid.uuid4().hex + "}"), json.dumps({"payload": payload, "attempts": 0}))
+        job = json.dumps({"payload": payload, "attempts": 0})
+        if len(job) > JOB_BYTES_MAX:
+            raise ValueError(f"the job is {len(job)} bytes; the limit is {JOB_BYTES_MAX}")
+        self.kv.put(self._due(delay, "{" + uuid.uuid4().hex + "}"), job)
 
     def dead_letters(self) -> list[dict[str, Any]]:
         """Return the jobs that have failed too often, each with its `payload` and its last `error`."""
@@ -49,6 +55,8 @@ class Queue:
 
     def work(self, handle: Callable[[Any], object], stop: threading.Event) -> None:
         """Pass the payload of each job to `handle`, until `stop` is set. Any number of threads and processes can do this."""
+        if inspect.iscoroutinefunction(handle):
+            raise TypeError("handle is async, so its jobs would never run; wrap it in asyncio.run")
         while not stop.is_set():
             try:
                 due = list(self.kv.scan(start=f"{self.prefix}due/", end=self._due(0, "~"), limit=CHOICES))
@@ -62,7 +70,7 @@ class Queue:
                         continue
                 # The fewer jobs there are, the more workers compete for each.
                 stop.wait(random.uniform(0, IDLE_SECONDS / (1 + len(due))))
-            except (rushkv.Unavailable, rushkv.OutcomeUnknown) as error:
+            except (rushkv.Unavailable, rushkv.OutcomeUnknown, rushkv.QuotaExceeded) as error:
                 # A job that this worker may have claimed becomes due again.
                 log.warning("the queue is unavailable: %s", error)
                 stop.wait(IDLE_SECONDS)
@@ -83,7 +91,7 @@ class Queue:
         try:
             handle(job["payload"])
         except Exception as error:
-            log.warning("job %s has failed in attempt %d: %r", tag, job["attempts"], error)
+            log.exception("job %s has failed in attempt %d of %d", tag, job["attempts"], self.attempts_max)
             retry = self._due(self.retry_seconds * 2 ** (job["attempts"] - 1), tag)
             target = dead if job["attempts"] >= self.attempts_max else retry
             self._move(claimed, etag, target, {**job, "error": repr(error)[:1000]})
@@ -96,6 +104,8 @@ class Queue:
         moved = self.kv.txn(
             when=[rushkv.HasEtag(source, etag)], then=[rushkv.Delete(source), rushkv.Put(target, json.dumps(job))]
         )
+        if moved and target.startswith(f"{self.prefix}dead/"):
+            log.error("%s is a dead letter: %s", target, job["error"])
         return moved.results[1].etag if moved else None
 
     def _due(self, delay: float, tag: str) -> str:
