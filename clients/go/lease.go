@@ -191,11 +191,14 @@ func (l *lease) run(start claim) {
 			transport.Sleep(l.wanted, min(max(l.ttl/3, minLeasePause), maxLeasePause))
 		}
 	}
-	if !l.hold.hasGone() {
-		// The holder of a lost lock may still be stopping its work, so the key stays until the release or its expiry.
-		transport.Sleep(l.wanted, l.ttl)
-		l.deleteErr = l.delete(own)
+	if l.hold.hasGone() {
+		// The renewal that has found this may have ended after the release began.
+		l.deleteErr = newError(ErrConditionFailed, transport.PreconditionFailed, "the key %.64q is gone", l.key)
+		return
 	}
+	// The holder of a lost lock may still be stopping its work, so the key stays until the release or its expiry.
+	transport.Sleep(l.wanted, l.ttl)
+	l.deleteErr = l.delete(own)
 }
 
 // put keeps repeating a write that is in doubt. Only its request id can tell it from another's put of the same value.
