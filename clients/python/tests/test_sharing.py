@@ -85,13 +85,11 @@ def test_an_exit_stack_holds_a_lock_to_its_end(kv, key):
         assert hasattr(lock, "__exit__")
         assert stack.enter_context(lock).held and kv.exists(key)
     assert not kv.exists(key)
-    # An exception from a signal handler can keep a stack from closing.
-    stack = contextlib.ExitStack()
-    stack.cycle = stack
-    stack.enter_context(lock)
-    del stack
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(lock)
+        stack.pop_all()
     gc.collect()
-    poll("the lock is released", lambda: not kv.exists(key), WAIT_MAX)
+    assert lock.held
 
 
 @pytest.mark.parametrize("statement", ["lock", "registration"])

@@ -419,7 +419,7 @@ class BaseLock:
     def _acquisition(self, asker: object) -> _native.Lock | None:
         """Return that of a thread or task. One that has never had any is a helper, and gets the oldest.
 
-        So neither a former holder nor its helper acts for the successor.
+        So a holder that has lost the lock never acts for its successor. Until it has released it, neither do its helpers.
         """
         is_helper = asker not in self._acquirers
         found = [

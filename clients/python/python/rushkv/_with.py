@@ -27,8 +27,7 @@ _references: dict[_exit.Lease, object] = {}
 class Statement:
     """One run of a `with` statement."""
 
-    def __init__(self, subject: object) -> None:
-        self.subject = subject
+    def __init__(self) -> None:
         self.exit_method: Callable[[], object] = lambda: None
         self.lease: Any = None
 
@@ -45,10 +44,11 @@ class _ExitMethod:
         self._function = function
 
     def __get__(self, instance: object, kind: type | None = None) -> Callable[..., object]:
-        statement = Statement(kind if instance is None else instance)
-        # An `ExitStack` looks at the class.
-        arguments = () if instance is None else (instance,)
-        method = functools.partial(self._function, *arguments, statement=statement)
+        # An `ExitStack` looks at the class. It can't own a lease, because programs drop the result of `pop_all` to keep a lock.
+        if instance is None:
+            return self._function
+        statement = Statement()
+        method = functools.partial(self._function, instance, statement=statement)
         statement.exit_method = _latest.method = weakref.ref(method)
         return method
 
@@ -65,5 +65,4 @@ else:
 def begin(instance: object) -> Statement | None:
     """Return the statement that is calling `__enter__`, if there is one."""
     method = vars(_latest).pop("method", lambda: None)()
-    statement = None if method is None else method.keywords["statement"]
-    return statement if statement is not None and statement.subject in (instance, type(instance)) else None
+    return method.keywords["statement"] if method is not None and method.args[0] is instance else None
