@@ -9,6 +9,7 @@ exports, and beside exports of snapshots, in turns.
 
 import json
 import os
+import pathlib
 import statistics
 import subprocess
 import time
@@ -36,6 +37,9 @@ def sample(program, server, flags):
     argv = [*command(program, server, "library", "transfer"), "-threads", "16", "-duration", f"{SECONDS}s"]
     export = [binary("rushkv-cli"), "-s", server.cluster.address, "export", "--prefix", "account/", "-"]
     exports, seconds = [], []
+    # This resets the peak of their memory.
+    for pid in server.cluster.pids:
+        pathlib.Path(f"/proc/{pid}/clear_refs").write_text("5")
     with subprocess.Popen(argv, stdout=subprocess.PIPE) as transfers:
         time.sleep(0.5)
         while flags is not None and transfers.poll() is None:
@@ -45,7 +49,12 @@ def sample(program, server, flags):
         result = json.load(transfers.stdout)
     # Parsing would take a core from the transfers.
     wrong = sum(total_of(export) != ACCOUNTS * OPENING_BALANCE for export in exports)
-    return {**result, "export_seconds": seconds, "wrong": wrong}
+    return {
+        **result,
+        "export_seconds": seconds,
+        "wrong": wrong,
+        "peak_mib": max(server.cluster.memory_kib("VmHWM")) // 1024,
+    }
 
 
 def measure(program, engine):
@@ -59,7 +68,6 @@ def measure(program, engine):
                 server.settle()
                 samples[name].append(sample(program, server, flags))
                 progress(f"{engine}, round {number + 1}, export {name}: {samples[name][-1]}")
-        peak_mib = max(cluster.memory_kib("VmHWM")) // 1024
     if any(result["wrong"] for result in samples["snapshot"]):
         raise Failed(f"a snapshot on {engine} has the wrong sum")
     for name, taken in samples.items():
@@ -70,6 +78,7 @@ def measure(program, engine):
             else ["", ""]
         )
         rates = spread([result["operations"] / result["seconds"] for result in taken], ".0f")
+        peak_mib = max(result["peak_mib"] for result in taken)
         yield [engine, name, rates, spread([result["p99_ms"] for result in taken], ".0f"), *exports, peak_mib]
 
 
@@ -79,5 +88,5 @@ def main(words):
     with generator() as program:
         rows = [row for engine in words for row in measure(program, engine)]
     head = ["engine", "export", "transfers/s", "their p99, ms", "seconds per export", "wrong sums"]
-    table([*head, "peak memory of the run, MiB"], rows)
+    table([*head, "peak memory, MiB"], rows)
     return 0

@@ -9,6 +9,7 @@ Three nodes have 10,000 keys, and 64 threads use the Go libraries. Rows, by defa
     transfer-ten-keys   the first one, among ten keys
     shared-condition    put one key if a key with a low hash is unchanged
     put-two             put two keys
+    put-two-one-tag     the same, with a tag that both share
     read-ten            read ten keys at one instant
     read-two            read the same two keys at one instant
     read-two-written    the same, while they get nine writes per second
