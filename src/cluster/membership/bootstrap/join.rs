@@ -265,9 +265,13 @@ impl Membership {
             }
             // Keep contacting the peers. If another node has lost its disk, the first node starts a new bootstrap, but
             // only when every node has seen all others.
-            Some(_) => {
+            Some(bootstrap) => {
                 self.contact_peers(channels).await;
-                self.set_waiting_for("the other initial members".into());
+                let first = bootstrap.initial_members.first().map_or("", |member| &member.name);
+                self.set_waiting_for(format!(
+                    "\"{first}\" to finish the bootstrap, for which all initial members must run with unchanged \
+                     [cluster] settings; if one is lost for good, start the others with a new data_dir"
+                ));
             }
             None => self.set_waiting_for("the members to send the log of group 0".into()),
         }

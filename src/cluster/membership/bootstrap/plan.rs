@@ -3,7 +3,7 @@
 //!
 //! Nodes that list each other in `peers` exchange `Hello` requests until all agree on the initial members of the
 //! cluster: they see the same nodes, with the same settings, and no name occurs twice. Then the node whose name comes
-//! first in alphabetical order generates the bootstrap. No other node may do so (`docs/decisions/0009`).
+//! first in alphabetical order generates the bootstrap. No other node may do so (`docs/decisions/bootstrap.md`).
 //!
 //! Each entry of `peers` must be one node. The nodes that a shared name leads to right now may be only the new ones,
 //! while the members of the real cluster are down.
@@ -225,6 +225,12 @@ pub(in crate::cluster::membership) fn decide(
             continue;
         }
         let name = member_of(peer_state).name;
+        // Its list is from its last round, in which some of our common peers may not have been running yet.
+        let is_common =
+            |address: &str| address == my.address || responses.iter().any(|one| one.address == address);
+        if peer_state.seen.is_empty() || peer_state.seen.iter().any(|one| is_common(&one.node)) {
+            return BootstrapStep::Wait(format!("\"{name}\" to get a response from each of its peers"));
+        }
         let missing: Vec<String> = peer_states()
             .map(member_of)
             .chain([my.clone()])

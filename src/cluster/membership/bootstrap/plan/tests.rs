@@ -91,6 +91,22 @@ fn a_node_waits_for_silent_peers_and_for_peers_that_do_not_see_all_nodes() {
 }
 
 #[test]
+fn a_peer_whose_last_round_is_outdated_is_not_blamed_for_its_list() {
+    let me = peer_state("a", &ALL);
+    let without = |address: &str| {
+        let mut seen = peer_state("c", &ALL).seen;
+        seen.retain(|one| one.entry != address);
+        seen.push(silent(address).seen());
+        seen
+    };
+    for seen in [Vec::new(), without("a:8080"), without("b:8080")] {
+        let peers =
+            [response(peer_state("b", &ALL)), response(v1::PeerState { seen, ..peer_state("c", &[]) })];
+        assert_eq!(wait(decide(&me, &peers)), "\"c\" to get a response from each of its peers");
+    }
+}
+
+#[test]
 fn its_own_address_in_peers_is_ignored_and_a_copy_of_its_disk_is_rejected() {
     let me = peer_state("a", &["a", "b"]);
     let mut peers = vec![response(peer_state("a", &["a", "b"])), response(peer_state("b", &["a", "b"]))];
