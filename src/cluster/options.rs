@@ -94,9 +94,13 @@ impl Security {
                     Some(Problem::new(kinds::SECRET_REFUSED, message))
                 }
                 (Some(message), _) => Some(Problem::new(kinds::TLS_NOT_UPDATED, message)),
-                (None, Some(_)) => unprotected(
-                    "connections without TLS are still accepted",
-                    "continue with the next step of security.transition",
+                (None, Some(Transition::Accept)) => unprotected(
+                    "connections without TLS are still accepted and opened (security.transition = \"accept\")",
+                    "once all nodes have this setting, change it to \"dial\"",
+                ),
+                (None, Some(Transition::Dial)) => unprotected(
+                    "connections without TLS are still accepted (security.transition = \"dial\")",
+                    "once all nodes have this setting and all clients use TLS, remove it",
                 ),
                 (None, None) => None,
             },

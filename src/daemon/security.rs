@@ -390,7 +390,7 @@ mod tests {
         fs::write(machine.path("data/IDENTITY"), "").unwrap();
         let warnings = check(PUBLIC).unwrap();
         assert!(warnings[0].contains("set security.transition = \"accept\""), "{warnings:?}");
-        assert!(check(ACCEPT).unwrap()[0].contains("continue with the next step"));
+        assert!(check(ACCEPT).unwrap()[0].contains("change it to \"dial\""));
         assert!(!machine.path("data/ACCESS").exists(), "a check changes nothing");
     }
 
