@@ -159,7 +159,7 @@ impl Walker<'_> {
             let key_at = name.span().start;
             if let Some(key) = keys::find(&full) {
                 self.value(key, value.get_ref(), value.span().start);
-            } else if SECTIONS.iter().any(|(known, _)| !known.is_empty() && *known == full) {
+            } else if is_section(&full) {
                 match value.get_ref() {
                     DeValue::Table(inner) => self.table(&full, inner),
                     _ => {
@@ -167,6 +167,12 @@ impl Walker<'_> {
                         self.push(key_at, &full, "", "is a section, not a key".to_string(), hint);
                     }
                 }
+            } else if is_section(name.get_ref()) && value.get_ref().is_table() {
+                // TOML reads `storage.engine` below the header `[log]` as `log.storage.engine`.
+                let message = format!("is below the header [{section}], so it belongs to that section");
+                let hint =
+                    format!("move it above the first header, or into the section [{}]", name.get_ref());
+                self.push(key_at, name.get_ref(), "", message, hint);
             } else {
                 self.unknown(&full, matches!(value.get_ref(), DeValue::Table(_)), key_at);
             }
@@ -209,6 +215,10 @@ impl Walker<'_> {
         let setting = Some((key, value.to_string()));
         self.problems.push(problem_at(self.path, self.text, offset, setting, message, hint));
     }
+}
+
+fn is_section(name: &str) -> bool {
+    !name.is_empty() && SECTIONS.iter().any(|(known, _)| *known == name)
 }
 
 /// Converts a value from the TOML parser's type.

@@ -197,7 +197,8 @@ fn all_problems_are_reported_with_their_position() {
                  [cluster]\nname = ''\nreplicas = 9\npartitions = 12\n\
                  [storge]\nengine = 'sled'\n\
                  [storage]\nengine = 'slde'\ndisk_reserve = '12 parsecs'\nsize = 3\n\
-                 [metrics]\naddr = 'localhost'\n[log]\nlevel = 'inof'\nlevels = 1.5\n",
+                 [metrics]\naddr = 'localhost'\n[log]\nlevel = 'inof'\nlevels = 1.5\n\
+                 security.insecure = true\n",
             ),
             ("conf.d/a.toml", "storage = 3\nweight = 1.5\n[cluster]\nreplicas = 99999999999999999999\n"),
         ],
