@@ -110,7 +110,7 @@ pub(super) async fn run(session: &mut Session, args: Bench) -> Outcome {
     let load = async { (collect(clients, &shared, printer, started).await, started.elapsed().as_secs_f64()) };
     let ((measurements, seconds), watched) = match args.check {
         true => shared.tags.watch_during(&client, load).await,
-        false => (load.await, Ok(())),
+        false => (load.await, Ok(tags::Watched::Changes)),
     };
     let measurements = measurements?;
     let unchecked = match watched {
@@ -119,7 +119,13 @@ pub(super) async fn run(session: &mut Session, args: Bench) -> Outcome {
             None
         }
         Err(error) => Some(Fault::Local(format!("the check did not finish for the watch: {error}"))),
-        Ok(()) => None,
+        Ok(tags::Watched::FinalRecords) => {
+            printer.message(
+                "warning: the watch started only after the load, so only its final records were checked",
+            );
+            None
+        }
+        Ok(tags::Watched::Changes) => None,
     };
     let mut keys_left = None;
     if !args.keep {

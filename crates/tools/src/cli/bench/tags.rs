@@ -19,6 +19,13 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
 const START_PAUSE: Duration = Duration::from_millis(100);
 
+/// What the watcher has received for the check.
+pub enum Watched {
+    Changes,
+    /// The watch could start only after the load.
+    FinalRecords,
+}
+
 pub(super) struct Tags {
     keys: Keys,
     histories: [Mutex<TagHistory>; TAGS],
@@ -51,15 +58,20 @@ impl Tags {
     }
 
     /// Watches all tags during `load`. Then resumes the watch, which has to catch up with the last transaction.
-    pub async fn watch_during<T>(&self, client: &Client, load: impl Future<Output = T>) -> (T, Result<()>) {
+    pub async fn watch_during<T>(
+        &self,
+        client: &Client,
+        load: impl Future<Output = T>,
+    ) -> (T, Result<Watched>) {
         let mut load = std::pin::pin!(load);
         let mut watch = None;
         let follow = async { self.record(watch.insert(self.start_watch(client).await?), None).await };
         let result = tokio::select! {
             result = &mut load => result,
-            failed = follow => return (load.await, failed),
+            failed = follow => return (load.await, failed.map(|()| Watched::Changes)),
         };
         self.histories.iter().for_each(|history| history.lock().start_watch(0, self.now_ns()));
+        let watched = if watch.is_some() { Watched::Changes } else { Watched::FinalRecords };
         let position = watch.map(|watch| watch.position()).unwrap_or_default();
         let options = WatchOptions { position, ..WatchOptions::default() };
         let catch_up = async {
@@ -68,7 +80,9 @@ impl Tags {
             self.record(&mut watch, Some(Update::Synced)).await
         };
         let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up).await;
-        (result, caught_up.unwrap_or_else(|_| Err(Error::new(Reason::Unavailable, "it did not catch up"))))
+        let caught_up =
+            caught_up.unwrap_or_else(|_| Err(Error::new(Reason::Unavailable, "it did not catch up")));
+        (result, caught_up.map(|()| watched))
     }
 
     /// Keeps trying, because a fault can also come before the watch has started.
