@@ -13,6 +13,8 @@ export const session = {
   identity: undefined,
   overview: undefined,
   moves: [],
+  /** Whether the last request for the moves has failed, so that they are from an earlier sample. */
+  areMovesOutdated: false,
   /** The last finished move of each partition. Small partitions move between two samples. */
   finishedMoves: new Map(),
   history: [],
@@ -90,7 +92,7 @@ async function sample() {
     const next = point(overview.nodes, session.overview.nodes, (Date.now() - session.updatedAt) / 1000);
     session.history = [...session.history.filter((it) => it.at > next.at - HISTORY_MS), next];
   }
-  Object.assign(session, { overview, moves: moves?.moves ?? session.moves });
+  Object.assign(session, { overview, moves: moves?.moves ?? session.moves, areMovesOutdated: !moves });
   findFinishedMoves(overview.partitions, session.moves);
 }
 

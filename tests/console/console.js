@@ -254,6 +254,10 @@ async function aNodeDiesAndIsRemoved() {
   await follow("Cluster");
   await page.locator("tr", { hasText: /Partition \d: node4 → .*waiting/ }).first().waitFor({ timeout: 40_000 * SLACK });
   await inspect("moving");
+  await page.route("**/ListMoves", (route) => route.abort());
+  await see("The moves can't be loaded");
+  await page.unroute("**/ListMoves");
+  await page.getByText("The moves can't be loaded").waitFor({ state: "detached" });
   await api("POST", "rpc/Maintenance/ControlMoves", { control: "MOVE_CONTROL_RESUME" });
   await page.locator("tr", { hasText: /Partition \d: node4 → node.*moved/ }).first().waitFor();
   await page.locator("td[aria-label=down]").first().waitFor({ state: "detached" });
