@@ -196,3 +196,7 @@ def test_the_chart_has_the_version_of_the_release_and_its_script():
 
 def test_actionlint_accepts_the_workflow():
     run([conda_environment("actionlint") / "bin/actionlint"])
+
+
+def test_zizmor_finds_no_weakness_in_the_workflow():
+    run([conda_environment("zizmor") / "bin/zizmor", "--offline", REPO / ".github"])
