@@ -1,6 +1,6 @@
 //! Compares the storage engines: writing batches, reading single keys, and scanning.
 //!
-//! Uses 200,000 records with keys of 24 bytes and values of 128 bytes, as in `docs/decisions/0002-storage-engines.md`.
+//! Uses 200,000 records with keys of 24 bytes and values of 128 bytes, as in `docs/decisions/storage-engines.md`.
 //! No operation waits for an fsync, because the log provides durability.
 
 #![allow(clippy::unwrap_used)] // a benchmark can only abort on errors

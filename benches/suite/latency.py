@@ -3,7 +3,7 @@
     make build MODE=release && benches/run latency stops expiry
 
 These are system tests, which check their limits on latency only here. They run in the build of `make test`, with the server
-of `make build MODE=release`. Two slow cores miss the limit for the expiry (docs/decisions/0032-expiry.md).
+of `make build MODE=release`. Two slow cores miss the limit for the expiry (docs/decisions/expiry-and-locks.md).
 """
 
 import os

@@ -1,7 +1,7 @@
 //! The `rushkv` daemon.
 
 /// Replaces the system allocator, which would account for a fifth of the CPU time in batch writes; see
-/// docs/decisions/0023-allocator.md.
+/// docs/decisions/memory.md.
 #[cfg(all(feature = "jemalloc", target_os = "linux"))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -1,5 +1,5 @@
 //! The node's budget for expensive work: whatever takes much more memory or time than the size of its request suggests
-//! (`docs/decisions/0051-work-budget.md`). Cheap calls never get here.
+//! (`docs/decisions/fair-shares.md`). Cheap calls never get here.
 //!
 //! A job names its cost in bytes, and waits until the budget has room for it. Each user has a queue for each [`Kind`] of
 //! work. The queue that was served least goes next, and none may hold more than half of the budget.

@@ -1,5 +1,5 @@
 //! The cluster's part of backups and restores: cuts, and closing and opening all partitions.
-//! `docs/decisions/0047-backups.md` explains the design.
+//! `docs/decisions/backups.md` explains the design.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

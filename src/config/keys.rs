@@ -1,6 +1,6 @@
 //! Defines each setting once: its key, default, rules and description, and its field in [`Config`]. Validation, the
 //! packaged `rushkv.toml`, the reference table and `--print-config` all use [`KEYS`]. Other keys are rejected, except
-//! those of earlier versions. `docs/decisions/0042-settings.md` explains the design.
+//! those of earlier versions. `docs/decisions/code.md` explains the design.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Finds out whether a data directory has lost a state that it once had (invariant 39, decision 63).
+//! Finds out whether a data directory has lost a state that it once had (invariant 39, `docs/decisions/lost-state.md`).
 //!
 //! Each start begins a *run* with a random id. A directory's *lineage* lists its runs, each with the last batch of the
 //! write-ahead log. Members *witness* each other's runs and batches, and exchange a greeting before any Raft message. A

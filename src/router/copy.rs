@@ -1,4 +1,4 @@
-//! Copies stored records out of partitions and into them. `docs/decisions/0047-backups.md` explains the design.
+//! Copies stored records out of partitions and into them. `docs/decisions/backups.md` explains the design.
 
 use std::sync::Arc;
 

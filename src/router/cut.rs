@@ -1,4 +1,4 @@
-//! Takes cuts: the states that all partitions had at one instant. `docs/decisions/0047-backups.md` explains their use.
+//! Takes cuts: the states that all partitions had at one instant. `docs/decisions/backups.md` explains their use.
 
 use futures_util::future::try_join_all;
 use prost::Message as _;

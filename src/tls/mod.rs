@@ -1,7 +1,7 @@
 //! TLS for connections from clients and between nodes.
 //!
 //! Every node derives the same certificate authority (CA) from the cluster secret, and issues its own certificates
-//! (`docs/decisions/0031-security.md`). [`Tls`] performs the handshakes and keeps the certificates up to date.
+//! (`docs/decisions/security.md`). [`Tls`] performs the handshakes and keeps the certificates up to date.
 //! `configs` issues the certificates and builds the TLS configurations.
 //!
 //! A client that connects to the name `peer.rushkv.internal` must be another node: both sides prove with a certificate

@@ -529,7 +529,7 @@ fn simulated_code_is_deterministic() {
     }
     assert!(
         wrong.is_empty(),
-        "simulated code must not use these directly (docs/decisions/0016-simulation.md):\n{}",
+        "simulated code must not use these directly (docs/decisions/tests.md):\n{}",
         wrong.join("\n")
     );
 }

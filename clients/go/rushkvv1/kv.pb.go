@@ -11,7 +11,7 @@
 // To repeat a write with an unknown outcome, give it a precondition from the start: the etag that you have read, or
 // absent. It then takes effect at most once; with absent, only as long as the key is neither deleted nor expires in between.
 // Leave request_id and known_revision empty. They are for client libraries, and a mistake with them
-// can lose a write (docs/decisions/0034-safe-retries.md).
+// can lose a write (docs/decisions/safe-retries.md).
 //
 // If a node forwards a Put, Delete, Touch, Add, Get or Txn, the response metadata names the leader of the key's partition.
 // For BatchWrite and BatchGet, it names the leader of the first key's partition. The metadata contains rushkv-leader

@@ -17,7 +17,7 @@
 //! # Test hooks
 //!
 //! The feature `testing` lets tests change how the server behaves. Without it, each hook is a constant or does nothing,
-//! so callers need no `cfg`. Only dev-dependencies enable the feature (`docs/decisions/0065-server-crates.md`).
+//! so callers need no `cfg`. Only dev-dependencies enable the feature (`docs/decisions/code.md`).
 //!
 //! | hook | lets a test |
 //! |---|---|

@@ -1,6 +1,6 @@
 //! Locks, which only one process can hold at a time. They are also used to elect a leader.
 //!
-//! A lock is a [lease](crate::lease) on a key that did not exist. `docs/decisions/0033-counters-and-locks.md` explains the
+//! A lock is a [lease](crate::lease) on a key that did not exist. `docs/decisions/expiry-and-locks.md` explains the
 //! protocol.
 
 mod line;

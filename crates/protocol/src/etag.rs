@@ -1,4 +1,4 @@
-//! The ETag: the name of one write of one value. `docs/decisions/0053-etags.md` explains the design.
+//! The ETag: the name of one write of one value. `docs/decisions/api.md` explains the design.
 
 use std::fmt;
 use std::str::FromStr;

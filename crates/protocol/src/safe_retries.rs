@@ -3,7 +3,7 @@
 //! Each attempt contains a revision that the partition had before the first attempt. The client takes it from the
 //! routing table. If it has none, a node rejects its first write, with an error that contains a revision. Such an
 //! attempt never takes effect, so it can be repeated even if its response is lost.
-//! `docs/decisions/0034-safe-retries.md` explains the protocol.
+//! `docs/decisions/safe-retries.md` explains the protocol.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

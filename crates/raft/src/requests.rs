@@ -1,7 +1,7 @@
 //! Recognizes commands that a client has sent before, so that they take effect only once.
 //!
 //! Every replica remembers the requests that it applies, so that a new leader knows them, too. Requests are only kept
-//! in memory, and the oldest ones are forgotten first. `docs/decisions/0034-safe-retries.md` explains the protocol.
+//! in memory, and the oldest ones are forgotten first. `docs/decisions/safe-retries.md` explains the protocol.
 
 use std::collections::HashMap;
 use std::sync::Arc;

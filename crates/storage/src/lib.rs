@@ -15,7 +15,7 @@
 //! and to make them durable at each [`Engine::checkpoint`]. Keys are opaque bytes here, except for the
 //! prefixes of [keyspaces](keyspace).
 //!
-//! `docs/decisions/0002-storage-engines.md` explains why there are two engines and what each of them guarantees.
+//! `docs/decisions/storage-engines.md` explains why there are two engines and what each of them guarantees.
 //! [`DataDir`] manages the directory that contains their files. Every engine has to pass `tests/conformance.rs`.
 
 mod corruption_marker;

@@ -140,7 +140,7 @@ mod portable {
 
     use super::{Pid, Process};
 
-    // Other systems can do none of these three. `docs/reference/limits.md` has the consequences.
+    // Other systems can do none of these three. `CONTRIBUTING.md` has the consequences.
     pub fn set_process_name(_: &str) {}
 
     pub fn adopt_orphans() -> io::Result<()> {

@@ -63,7 +63,7 @@ impl Gate {
 }
 
 /// A client that sends such a header repeats its write, and relies on the server to notice. A key alone is not enough for that
-/// (`docs/decisions/0034-safe-retries.md`).
+/// (`docs/decisions/safe-retries.md`).
 fn check_idempotency_key(headers: &HeaderMap) -> Result<()> {
     if !headers.keys().any(|name| name.as_str().ends_with("idempotency-key")) {
         return Ok(());

@@ -12,7 +12,7 @@
 //! right side may wait for the client and for the disk. A handler only runs once the whole body has arrived. An error on
 //! either side is sent as a `problem`.
 //!
-//! `docs/decisions/0046-http.md` explains the design.
+//! `docs/decisions/api.md` explains the design.
 
 mod body;
 mod console;

@@ -1,7 +1,7 @@
 //! Repeats writes whose leader has failed. HTTP clients have no library that gives each write a request id, so the node does
 //! it for them, with the same rules. Other errors are not retried here: the router has done that, or they are backpressure.
 //!
-//! All attempts at a write have the same id, so it takes effect at most once. See `docs/decisions/0034-safe-retries.md`.
+//! All attempts at a write have the same id, so it takes effect at most once. See `docs/decisions/safe-retries.md`.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Plans and applies changes to the cluster, and reports the progress of moves.
-//! `docs/decisions/0036-planned-changes.md` explains the design.
+//! `docs/decisions/moves.md` explains the design.
 
 mod change;
 mod plan;

@@ -1,7 +1,7 @@
 //! Replaces the votes and replicas of nodes that are away, and starts the moves that changes to the cluster require.
 //! Only the leader of group 0 does this. [`plan`] makes all decisions.
 //!
-//! `docs/decisions/0035-self-healing.md` and `0036-planned-changes.md` explain the design.
+//! `docs/decisions/moves.md` explains the design.
 
 pub(crate) mod plan;
 

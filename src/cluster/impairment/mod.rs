@@ -2,7 +2,7 @@
 //! (`moves/plan.rs`), and health names its disk or its links (`status/impairments.rs`). It stays ready, because it still forwards calls.
 //!
 //! The node times its fsyncs, a small read from its disk, and a large message to each peer. It does not time the calls of
-//! clients, which depend on what they ask for. `docs/decisions/0067-slow-surroundings.md` has the reasons.
+//! clients, which depend on what they ask for. `docs/decisions/slow-surroundings.md` has the reasons.
 
 mod causes;
 mod history;

@@ -3,7 +3,7 @@
 //! has lost contact with.
 //!
 //! A node that belongs to a second cluster is *fenced*: it serves no clients, keeps its data, and remembers this in the
-//! file `FENCE` until an operator lifts the fence. `docs/decisions/0040-second-clusters.md` explains the two rules.
+//! file `FENCE` until an operator lifts the fence. `docs/decisions/bootstrap.md` explains the two rules.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;

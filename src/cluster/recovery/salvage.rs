@@ -1,4 +1,4 @@
-//! Implements `rushkv salvage`, which saves the intact records of a stopped node (`docs/decisions/0052-salvage.md`).
+//! Implements `rushkv salvage`, which saves the intact records of a stopped node (`docs/decisions/corruption.md`).
 //!
 //! The data directory is only read. What is readable of its engine goes to a temporary one. The log is applied to that,
 //! because after a crash, it alone has the last writes. The records are then read from there.

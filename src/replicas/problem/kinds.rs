@@ -95,7 +95,7 @@ pub const PEER_IN_OTHER_CLUSTER: Kind = Kind {
     reason: "PEER_IN_OTHER_CLUSTER",
     severity: Severity::Warning,
     title: "A peer of {nodes} belongs to another cluster",
-    fix: "make sure that no client uses both clusters; see docs/operations/automation.md",
+    fix: "make sure that no client uses both clusters; see docs/operations/fenced-node.md",
 };
 
 pub const SHUTTING_DOWN: Kind = Kind {
@@ -161,7 +161,7 @@ pub const PARTITION_UNBALANCED: Kind = Kind {
     reason: "PARTITION_UNBALANCED",
     severity: Severity::Notice,
     title: "One partition has far more than its share",
-    fix: "spread the keys or calls over more tags",
+    fix: "spread the keys or calls over more tags; rushkvctl top shows the busiest keys",
 };
 
 pub const ZONE_LOSS_NOT_TOLERATED: Kind = Kind {

@@ -20,7 +20,7 @@
 //! and delays nobody. Each response includes the cursors as a *position*, with which any node can resume the watch.
 //!
 //! This file has the loop of one watcher, [`position`] its cursors, and [`tail`] the shared calls. [`fanout`] is the buffer
-//! of a tail, and [`cover`] the ranges that it requests. `docs/decisions/0045-watch.md` explains the design.
+//! of a tail, and [`cover`] the ranges that it requests. `docs/decisions/watch.md` explains the design.
 
 mod cover;
 mod fanout;

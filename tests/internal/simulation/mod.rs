@@ -1,7 +1,7 @@
 //! Runs a whole cluster on one thread. Time, random numbers, disks, tasks and the network are simulated.
 //!
 //! The nodes run the production code from the log up to the router, and the loops that open, move and heal replicas. A
-//! seed determines every event of a run, so that failures can be replayed. `docs/decisions/0016-simulation.md` explains
+//! seed determines every event of a run, so that failures can be replayed. `docs/decisions/tests.md` explains
 //! the design and its limits.
 //!
 //! ```text

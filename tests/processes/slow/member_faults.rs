@@ -55,7 +55,7 @@ async fn a_member_that_moved_rejoins(engine: Engine) {
     ctl_until(&nodes[0], &["cluster", "health"], |_| true).await;
 }
 
-/// Follows the procedure for moving a whole cluster to another network: `docs/operations/change-addresses.md`.
+/// Follows the procedure for moving a whole cluster to another network: `docs/operations/nodes.md`.
 async fn a_cluster_whose_members_all_moved_serves_again(engine: Engine) {
     let (_dir, mut nodes) = cluster_of_three(engine).await;
     nodes.iter_mut().for_each(Daemon::kill);

@@ -1,5 +1,5 @@
-"""Takes a running cluster from plaintext to TLS in the steps that docs/operations/security.md describes. All three nodes can be
-reached by other hosts. No call may fail in the meantime.
+"""Takes a running cluster from plaintext to TLS in the steps that docs/operations/switch-tls.md describes. All three
+nodes can be reached by other hosts. No call may fail in the meantime.
 """
 
 import contextlib
@@ -26,6 +26,7 @@ def test_no_call_fails(scratch):
 
         ctl("secret", "generate", secret)
         restart_nodes(cluster, with_secret, "security.transition=accept")
+        assert 'transition = "accept"' in ctl("-s", cluster.servers, "-o", "table", "security", "status").stdout
         # A client without a token can't add a user.
         ctl("-s", cluster.servers, "user", "add", "stranger", "--allow", "admin", ok=(2,))
 

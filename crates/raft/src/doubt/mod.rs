@@ -1,4 +1,5 @@
-//! Keeps a replica that may have forgotten votes or entries from acting as if it had not (invariant 38, decision 63).
+//! Keeps a replica that may have forgotten votes or entries from acting as if it had not (invariant 38).
+//! `docs/decisions/lost-state.md` explains the design.
 //!
 //! Such a replica is *doubtful*. It takes no part in its group until the reports of the other voters give it a *floor*: a
 //! term and a log id that cover all that it may have forgotten. It then acts as if it had voted in that term and had that

@@ -23,7 +23,7 @@
 //! committed, so the next leader is elected under one of these two, and their majorities have a voter in common.
 //!
 //! If the leadership can't be confirmed, the read fails. There is no fallback to openraft's own ReadIndex, because it
-//! may accept responses from before the read (decision 20).
+//! may accept responses from before the read (`docs/decisions/raft.md`).
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;

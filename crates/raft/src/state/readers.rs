@@ -1,4 +1,4 @@
-//! The threads that wait for the disk on behalf of short reads (`docs/decisions/0060-overlapping-reads.md`).
+//! The threads that wait for the disk on behalf of short reads (`docs/decisions/memory.md`).
 //!
 //! Waking a thread costs a fifth of such a read. So there are few threads, and each goes on while reads are waiting.
 

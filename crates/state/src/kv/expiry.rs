@@ -1,4 +1,5 @@
-//! Expiry of records, and the task that removes expired records. `docs/decisions/0032-expiry.md` explains the design.
+//! Expiry of records, and the task that removes expired records.
+//! `docs/decisions/expiry-and-locks.md` explains the design.
 
 use std::ops::Bound;
 use std::sync::Arc;

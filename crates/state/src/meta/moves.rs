@@ -1,7 +1,7 @@
 //! Partitions whose moves have not started yet, and the commands that pause, resume and cancel moves.
 //!
 //! After a change, some partitions have to copy data to new replicas. They keep their old replicas until the leader of
-//! the metadata group starts their moves: see `cluster/healing/plan.rs`. `docs/decisions/0036-planned-changes.md` explains
+//! the metadata group starts their moves: see `cluster/healing/plan.rs`. `docs/decisions/moves.md` explains
 //! the design.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! The steps of splits. Each split halves one partition, and can't be cancelled. `docs/decisions/0048-splits.md` explains
+//! The steps of splits. Each split halves one partition, and can't be cancelled. `docs/decisions/splits.md` explains
 //! the design.
 
 use borsh::{BorshDeserialize, BorshSerialize};

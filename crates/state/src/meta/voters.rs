@@ -1,5 +1,5 @@
 //! Decides which replicas of a group vote, and which zones the cluster depends on as a result.
-//! `docs/decisions/0064-voters.md` explains the rules.
+//! `docs/decisions/moves.md` explains the rules.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! The fjall storage engine: a log-structured merge tree for each replica, and one journal for all of them.
-//! `docs/decisions/0049-a-tree-per-replica.md` explains the design.
+//! `docs/decisions/storage-engines.md` explains the design.
 //!
 //! # Why recovery restores a prefix of the batches
 //! [`Engine::recovers_prefix`] returns true because of how fjall 3.1.13 works:

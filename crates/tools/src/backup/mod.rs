@@ -1,4 +1,4 @@
-//! Implements `rushkvctl backup` and `rushkvctl restore`. `docs/decisions/0047-backups.md` explains the design.
+//! Implements `rushkvctl backup` and `rushkvctl restore`. `docs/decisions/backups.md` explains the design.
 //!
 //! A *target* holds backups. A *backup* is a sequence of *segments*: first a copy of all partitions, then their changes. A
 //! *point* says that the first segments add up to a cut of the cluster.

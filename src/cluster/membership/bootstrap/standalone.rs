@@ -1,6 +1,6 @@
 //! Dissolves a single-node cluster, so that its node can join another cluster. This supports the workflow of the
 //! original RushKV, which starts each node alone and joins the nodes afterwards. The steps are as follows
-//! (`docs/decisions/0012-dissolving-a-cluster.md` explains their order):
+//! (`docs/decisions/bootstrap.md` explains their order):
 //!
 //! 1. Group 0 commits `Seal`. From then on, no node can join this cluster.
 //! 2. Each partition commits a seal. Later writes have no effect, and the response says whether any earlier write had

@@ -22,7 +22,7 @@
 //! after the one that it names, so the late imports of a former leader do no harm.
 //!
 //! This file starts the jobs, [`plan`] decides their steps without side effects, and [`execute`] carries them out. The
-//! healer begins a split, and [`super::ranges`] gives the parent its smaller range. `docs/decisions/0048-splits.md` explains
+//! healer begins a split, and [`super::ranges`] gives the parent its smaller range. `docs/decisions/splits.md` explains
 //! the design.
 
 mod execute;

@@ -1,6 +1,6 @@
 //! Attacks the ports of a real daemon. During each attack, another client must be served within a time limit, memory
 //! use must stay below a limit, and the daemon must not panic. Afterwards all descriptors must be closed.
-//! `docs/decisions/0017-hostile-input.md` describes the daemon's limits, and what it does not defend against.
+//! `docs/decisions/fair-shares.md` describes the daemon's limits, and what it does not defend against.
 
 mod floods;
 mod garbage;

@@ -1,5 +1,5 @@
 //! Keys that expire. The test reads each key until it disappears, which must not happen early.
-//! `docs/decisions/0032-expiry.md` says how long a key may still exist after its time to live.
+//! `docs/decisions/expiry-and-locks.md` says how long a key may still exist after its time to live.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

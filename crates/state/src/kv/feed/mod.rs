@@ -1,5 +1,5 @@
 //! The feed: the recent changes of a partition, which each replica keeps in memory. The log can't serve this purpose,
-//! because it holds commands and not their effects. `docs/decisions/0045-watch.md` explains the design.
+//! because it holds commands and not their effects. `docs/decisions/watch.md` explains the design.
 //!
 //! The state machine records each [`Change`] in the [`Ring`] of its replica. A reader keeps a [`Cursor`], which gives it
 //! the next [`Query`], and advances past the [`Read`] that it gets.

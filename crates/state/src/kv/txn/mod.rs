@@ -45,7 +45,7 @@
 //! | [`snapshot`] | reads several partitions at one instant |
 //! | [`apply`] | the part of the state machine that stores intents and decisions |
 //!
-//! `docs/decisions/0056-transactions-across-partitions.md` has the alternatives, and how splits and recoveries fit in.
+//! `docs/decisions/transactions.md` has the alternatives, and how splits and recoveries fit in.
 
 pub(super) mod apply;
 pub(super) mod entries;

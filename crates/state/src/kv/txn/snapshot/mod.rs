@@ -14,7 +14,7 @@
 //! can end at any time. Under a hold, Open waits only for the writers whose attempts have ended. The Decide of any other may be
 //! waiting for the same hold in its home.
 //!
-//! A client's snapshot is read after the pass, from [pins](Pin). `docs/decisions/0069-snapshots.md` has the alternatives.
+//! A client's snapshot is read after the pass, from [pins](Pin). `docs/decisions/transactions.md` has the alternatives.
 
 mod holds;
 mod pins;
