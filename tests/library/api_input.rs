@@ -98,7 +98,7 @@ async fn errors_repeat_little_of_any_input() {
             (Type::String, "id") => &["@", "leave/@/0", "join/@/0"],
             (Type::String, "address") => &["@", "@:1", "h:@", "[@]:1", "[::1]@"],
             // The other calls must not find their keys below a full quota, which their errors would name.
-            (Type::String, "prefix") if method.ends_with("/SetQuota") => &["quota/@"],
+            (Type::String, "prefix") => &["quota/@"],
             (Type::String | Type::Bytes, _) => &["@"],
             _ => &[],
         };
