@@ -379,6 +379,7 @@ mod tests {
                 .filter_map(|(id, (_, ago))| Some((*id, Duration::from_millis((*ago)?))))
                 .collect(),
             quorum_acked: None,
+            unconfirmed: Some(std::time::Duration::ZERO),
         }
     }
 

@@ -215,6 +215,7 @@ mod tests {
             matched: old.iter().map(|replica| (*replica, 5000)).chain([(added, matched)]).collect(),
             answered: Vec::new(),
             quorum_acked: None,
+            unconfirmed: Some(std::time::Duration::ZERO),
         }
     }
 

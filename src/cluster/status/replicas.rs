@@ -135,6 +135,7 @@ mod tests {
             matched: others.iter().map(|(id, matched, _)| (*id, *matched)).collect(),
             answered: others.iter().filter_map(|(id, _, ago)| Some((*id, (*ago)?))).collect(),
             quorum_acked: Some(RECENT),
+            unconfirmed: None,
         }
     }
 

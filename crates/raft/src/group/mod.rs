@@ -55,7 +55,7 @@ use election::{config, count_elections};
 use inbound::{APPEND_BYTES_MAX, CONTROLS_MAX};
 use read_index::Claim;
 use startup::OpenedReplica;
-use status::{LastContact, Role};
+use status::{Election, LastContact, Role};
 use suspect::Suspicion;
 
 /// Why a proposal failed.
@@ -135,6 +135,7 @@ pub struct Group {
     pub(super) controls: Arc<Semaphore>,
     pub(super) snapshots: mpsc::Sender<snapshot_receive::Part>,
     pub(super) last_contact: LastContact,
+    election: Election,
     /// The task of the surveys ends with the last handle.
     _surveys: mpsc::Sender<()>,
     pub(super) committed: CommitRecord,
@@ -300,6 +301,7 @@ impl Group {
             controls: Arc::new(Semaphore::new(CONTROLS_MAX)),
             snapshots,
             last_contact,
+            election: Election::default(),
             _surveys: surveys,
             committed,
             outgoing,

@@ -66,6 +66,8 @@ pub struct Status {
     /// On the leader: the time since a majority last confirmed its leadership. `None` on other replicas, and on a
     /// leader before the first confirmation.
     pub quorum_acked: Option<Duration>,
+    /// On a leader before the first confirmation: the time since it was first seen in this state.
+    pub unconfirmed: Option<Duration>,
 }
 
 impl Status {
@@ -80,7 +82,8 @@ impl Status {
     /// Returns the leader if its leadership was confirmed within [`LEADER_SILENCE_MAX`]: by a message from the leader
     /// or, if this replica is the leader, by responses from a majority.
     pub fn live_leader(&self) -> Option<ReplicaId> {
-        self.leader.filter(|_| is_live(self.role, self.quorum_acked, self.leader_silence))
+        self.leader
+            .filter(|_| is_live(self.role, self.quorum_acked.or(self.unconfirmed), self.leader_silence))
     }
 
     /// Returns the index of the last entry that the leader knows to be durable on `replica`, or 0 if there is none.
@@ -92,6 +95,7 @@ impl Status {
         this: ReplicaId,
         metrics: &RaftMetrics<TypeConfig>,
         last_contact: &LastContact,
+        election: &Election,
     ) -> Status {
         let membership = metrics.membership_config.membership();
         let sorted = |ids: &mut dyn Iterator<Item = u64>| {
@@ -125,15 +129,16 @@ impl Status {
             matched: matched.filter(|(id, _)| *id != this).collect(),
             answered: answered.filter(|(id, _)| *id != this).collect(),
             quorum_acked: quorum_acked(this, metrics),
+            unconfirmed: election.unconfirmed(this, metrics),
             voters,
         }
     }
 }
 
-fn is_live(role: Role, quorum_acked: Option<Duration>, leader_silence: Option<Duration>) -> bool {
+/// `majority_silence` is the time since a majority has confirmed or elected this replica as its leader.
+fn is_live(role: Role, majority_silence: Option<Duration>, leader_silence: Option<Duration>) -> bool {
     match role {
-        // If there is no confirmation yet, the leader has only just been elected by a majority.
-        Role::Leader => quorum_acked.is_none_or(|ago| ago < LEADER_SILENCE_MAX),
+        Role::Leader => majority_silence.is_some_and(|ago| ago < LEADER_SILENCE_MAX),
         Role::Follower | Role::Learner | Role::Candidate => {
             leader_silence.is_some_and(|ago| ago < LEADER_SILENCE_MAX)
         }
@@ -183,6 +188,24 @@ impl LastContact {
     fn ago(&self, leader: ReplicaId) -> Option<Duration> {
         let last_contact = *self.0.lock();
         last_contact.filter(|(from, _)| *from == leader).map(|(_, at)| at.elapsed())
+    }
+}
+
+/// The last term in which this replica was elected, and when that was first seen. openraft does not publish this time.
+/// Without it, a leader that loses its majority before the first heartbeat would count as live for ever.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Election(Arc<Mutex<Option<(u64, Instant)>>>);
+
+impl Election {
+    /// Returns [`Status::unconfirmed`].
+    fn unconfirmed(&self, this: ReplicaId, metrics: &RaftMetrics<TypeConfig>) -> Option<Duration> {
+        if metrics.state != ServerState::Leader || quorum_acked(this, metrics).is_some() {
+            return None;
+        }
+        let mut election = self.0.lock();
+        election.take_if(|(term, _)| *term != metrics.current_term);
+        let (_, seen_at) = election.get_or_insert_with(|| (metrics.current_term, Instant::now()));
+        Some(seen_at.elapsed())
     }
 }
 
@@ -257,7 +280,7 @@ fn is_shown(now: &RaftServerMetrics<TypeConfig>, all: &RaftMetrics<TypeConfig>) 
 impl Group {
     pub fn status(&self) -> Status {
         let metrics = self.raft.metrics();
-        Status::new(self.key.replica, &metrics.borrow_watched(), &self.last_contact)
+        Status::new(self.key.replica, &metrics.borrow_watched(), &self.last_contact, &self.election)
     }
 
     /// Returns the same value as [`Status::live_leader`]. Every client call needs this value, so this function avoids
@@ -267,7 +290,9 @@ impl Group {
         let metrics = metrics.borrow_watched();
         let leader = metrics.current_leader.map(ReplicaId)?;
         let silence = leader_silence(this, Some(leader), &self.last_contact);
-        is_live(role(metrics.state), quorum_acked(this, &metrics), silence).then_some(leader)
+        let majority_silence =
+            quorum_acked(this, &metrics).or_else(|| self.election.unconfirmed(this, &metrics));
+        is_live(role(metrics.state), majority_silence, silence).then_some(leader)
     }
 
     /// Returns whether this replica has applied everything that was committed before the last message from its leader.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::storage_suite::{Journal, OpenDisk, open};
+use crate::network::message::Request;
 use crate::*;
 
 pub(super) const GROUP: GroupId = GroupId(1);
@@ -40,6 +41,8 @@ pub(crate) struct Net {
     delay: Mutex<Duration>,
     /// The replica whose appends fail, although its heartbeats arrive.
     pub loses_appends: Mutex<Option<u64>>,
+    /// Whether all appends and heartbeats fail, although votes arrive.
+    pub silences_leaders: AtomicBool,
     /// Number of appends in flight. `appends_max` is its highest value so far.
     appends: AtomicUsize,
     pub appends_max: AtomicUsize,
@@ -54,6 +57,7 @@ impl Net {
             lost_snapshot_parts: AtomicUsize::new(0),
             delay: Mutex::default(),
             loses_appends: Mutex::default(),
+            silences_leaders: AtomicBool::new(false),
             appends: AtomicUsize::new(0),
             appends_max: AtomicUsize::new(0),
         })
@@ -119,7 +123,9 @@ impl Carrier for Links {
         if net.is_cut(from, to) {
             return async move { net.lost(from, to).await }.boxed();
         }
-        if class == Class::Append && *net.loses_appends.lock() == Some(from.0) {
+        let is_silenced = net.silences_leaders.load(SeqCst)
+            && matches!(Request::decode(from, message.clone()), Ok(Request::Append(_)));
+        if is_silenced || class == Class::Append && *net.loses_appends.lock() == Some(from.0) {
             return async { Err(CarrierError::Broken("the append was lost".into())) }.boxed();
         }
         let Some((group, links)) = net.groups.lock().get(&to).cloned() else {

@@ -161,6 +161,27 @@ async fn a_leader_that_can_deliver_no_entries_is_replaced_by_a_transfer() {
     cluster.converge("before after ").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_loses_its_majority_right_after_its_election_is_not_live_for_long() {
+    let cluster = Cluster::new(Kind::Memory, 3).await;
+    cluster.write("before ").await;
+    cluster.net.silences_leaders.store(true, Ordering::SeqCst);
+    let mut elected = 0;
+    let cut_off_new_leader = |cluster: &Cluster| {
+        let is_new = |status: &Status| status.role == Role::Leader && status.quorum_acked.is_none();
+        let Some((id, _)) = cluster.statuses().into_iter().find(|(_, status)| is_new(status)) else {
+            return false;
+        };
+        cluster.net.cut_off(id);
+        elected = id;
+        true
+    };
+    cluster.wait("a new leader is elected", cut_off_new_leader).await;
+    let group = cluster.group(elected);
+    cluster.wait("it no longer counts as live", |_| group.live_leader().is_none()).await;
+    assert_eq!(group.status().live_leader(), None);
+}
+
 /// Retention settings that keep no log entries for other replicas.
 const NONE: Retention = Retention { tail_bytes: 0, lag_bytes: 0, snapshot_bytes: 0 };
 
