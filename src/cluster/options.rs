@@ -96,11 +96,11 @@ impl Security {
                 (Some(message), _) => Some(Problem::new(kinds::TLS_NOT_UPDATED, message)),
                 (None, Some(Transition::Accept)) => unprotected(
                     "connections without TLS are still accepted and opened (security.transition = \"accept\")",
-                    "once all nodes have this setting, change it to \"dial\"",
+                    "to secure the cluster, change it to \"dial\" once all nodes have this setting",
                 ),
                 (None, Some(Transition::Dial)) => unprotected(
                     "connections without TLS are still accepted (security.transition = \"dial\")",
-                    "once all nodes have this setting and all clients use TLS, remove it",
+                    "to secure the cluster, remove it once all nodes have this setting and all clients use TLS",
                 ),
                 (None, None) => None,
             },

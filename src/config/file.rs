@@ -170,8 +170,7 @@ impl Walker<'_> {
             } else if is_section(name.get_ref()) && value.get_ref().is_table() {
                 // TOML reads `storage.engine` below the header `[log]` as `log.storage.engine`.
                 let message = format!("is below the header [{section}], so it belongs to that section");
-                let hint =
-                    format!("move it above the first header, or into the section [{}]", name.get_ref());
+                let hint = "move it above the first header".to_string();
                 self.push(key_at, name.get_ref(), "", message, hint);
             } else {
                 self.unknown(&full, matches!(value.get_ref(), DeValue::Table(_)), key_at);

@@ -268,9 +268,11 @@ impl Membership {
             Some(bootstrap) => {
                 self.contact_peers(channels).await;
                 let first = bootstrap.initial_members.first().map_or("", |member| &member.name);
+                // The others may have created the cluster while this node was down, and may hold its only data.
                 self.set_waiting_for(format!(
                     "\"{first}\" to finish the bootstrap, for which all initial members must run with unchanged \
-                     [cluster] settings; if one is lost for good, start the others with a new data_dir"
+                     [cluster] settings; if it is lost for good, and no other node has a cluster yet, start all \
+                     nodes with a new data_dir"
                 ));
             }
             None => self.set_waiting_for("the members to send the log of group 0".into()),
