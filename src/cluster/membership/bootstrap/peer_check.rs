@@ -101,6 +101,9 @@ impl Membership {
 
     /// Returns an error if another node is running as the same member from a copy of this data directory. The check
     /// contacts the address that group 0 has recorded for this member.
+    ///
+    /// The error is that of a wrong configuration, so that systemd does not restart the copy. It would take the
+    /// member's place during the next restart of the original.
     pub(in crate::cluster::membership) async fn reject_copies(&self) -> Result<()> {
         let Some(local_member) = self.view.local_member() else { return Ok(()) };
         let state = local_member.state.borrow().clone();
@@ -113,7 +116,7 @@ impl Membership {
             && let Some(other) = peer_state.node.filter(|node| node.disk_id != self.data_dir.disk_id())
         {
             return Err(Error::new(
-                Reason::ClusterRefused,
+                Reason::InvalidArgument,
                 format!(
                     "node \"{}\" responds at {}, the address of this node: set advertise_addr (or addr) to \
                      an address of its own",
@@ -131,7 +134,7 @@ impl Membership {
             return Ok(());
         }
         Err(Error::new(
-            Reason::ClusterRefused,
+            Reason::InvalidArgument,
             format!(
                 "a node runs at {} on a copy of this data directory, {}, as the same member: stop one of the \
                  two, and start it with a new data_dir and a node_id of its own; for a staging cluster, see \
