@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::error::{Error, LOCKED, Reason, Result, UNREACHED};
 use crate::hex;
 use crate::proto::v1;
-use crate::rpc::{Kind, KnownRevision};
+use crate::rpc::{HAS_HINT, Kind, KnownRevision};
 
 /// Number of rejected attempts that are repeated without a pause.
 const REFUSALS_MAX: u32 = 3;
@@ -154,8 +154,11 @@ impl Progress {
             Reason::PreconditionFailed => return (error, Next::Never),
             Reason::OutcomeUnknown if self.known_revision == 0 => {
                 self.unanswered += 1;
-                let node = error.metadata.get("endpoint").map_or("the leader", String::as_str);
-                error.message = format!("{node} did not respond; the write had no effect");
+                // A message with a hint names the cause, such as a server that requires TLS.
+                if !error.metadata.contains_key(HAS_HINT) {
+                    let node = error.metadata.get("endpoint").map_or("the leader", String::as_str);
+                    error.message = format!("{node} did not respond; the write had no effect");
+                }
                 error.reason = Reason::Unavailable;
                 true
             }
@@ -266,6 +269,13 @@ mod tests {
             Next::Never,
             "the node has forgotten the first attempt"
         );
+    }
+
+    #[test]
+    fn a_first_write_to_a_server_that_requires_tls_keeps_its_hint() {
+        let failed = Error::new(Reason::OutcomeUnknown, "use TLS").with(HAS_HINT, true);
+        let (reported, _) = Progress::new(0).fail(failed, &Revisions::default());
+        assert_eq!((reported.reason, reported.message.as_str()), (Reason::Unavailable, "use TLS"));
     }
 
     #[test]

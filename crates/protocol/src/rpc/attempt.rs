@@ -152,10 +152,16 @@ pub fn judge(kind: Kind, status: &Status, sent: Happened, is_late: bool) -> Erro
     }
     let mut error =
         error::from_status(status, if is_safe_to_retry { Happened::No } else { Happened::Unknown });
-    if from_transport {
-        error.message = format!("{} ({})", error.message, explain(status).0);
+    if !from_transport {
+        return error;
     }
-    error
+    match explain(status) {
+        (cause, true) => Error::new(error.reason, cause).with(HAS_HINT, true),
+        (cause, false) => {
+            error.message = format!("{} ({cause})", error.message);
+            error
+        }
+    }
 }
 
 /// Returns whether the server definitely did not process the request (RFC 9113, section 6.8). This is the case if the
@@ -177,7 +183,7 @@ fn explain(status: &Status) -> (String, bool) {
         |error: &h2::Error| error.is_library() && error.reason() == Some(h2::Reason::FRAME_SIZE_ERROR);
     if cause.downcast_ref::<h2::Error>().is_some_and(is_oversized) {
         let message = "the server does not respond with HTTP/2; if it requires TLS, use the URL or the CA file of \
-                       the cluster";
+                       the cluster, or run the tool as root on a node";
         return (message.to_string(), true);
     }
     (cause.to_string(), cause.is::<TlsMismatch>())
@@ -279,7 +285,7 @@ mod tests {
         let error = put_with_response(Kind::Read, alert.clone()).await;
         assert!(error.message.contains("requires TLS") && error.metadata.contains_key(HAS_HINT), "{error:?}");
         let error = put_with_response(Kind::Write, alert).await;
-        assert!(error.message.contains("requires TLS"), "{error:?}");
+        assert!(error.message.contains("requires TLS") && error.metadata.contains_key(HAS_HINT), "{error:?}");
         assert_eq!(error.happened(), Happened::Unknown, "the server may have read the write");
     }
 
