@@ -5,6 +5,7 @@ use std::path::Path;
 
 use crate::disk;
 use crate::hint::START_OVER;
+use crate::proto::v1::Bootstrap;
 use crate::types::NodeId;
 
 /// The identity of a data directory. It is written when the node becomes a member, and only a recovery (`rushkv
@@ -25,6 +26,19 @@ pub(crate) struct Identity {
 const FILE: &str = "IDENTITY";
 
 impl Identity {
+    /// Returns the identity that a bootstrap gives to the data directory with this disk id, if it takes part.
+    pub(crate) fn in_bootstrap(bootstrap: &Bootstrap, disk_id: &str) -> Option<Identity> {
+        let member = bootstrap.initial_members.iter().find(|member| member.disk_id == disk_id)?;
+        Some(Identity {
+            cluster_id: bootstrap.cluster_id.clone(),
+            number: NodeId(member.number),
+            name: member.name.clone(),
+            disk_id: disk_id.to_string(),
+            bootstrapped_alone: false,
+            former_cluster_ids: Vec::new(),
+        })
+    }
+
     /// Reads the identity of a data directory. Returns `None` if the directory has none yet.
     pub(crate) fn read(dir: &Path) -> Result<Option<Identity>, String> {
         let path = dir.join(FILE);

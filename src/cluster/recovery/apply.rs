@@ -7,12 +7,13 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::stopped::{StoppedNode, check_owner, inspect};
+use super::stopped::{StoppedNode, check_owner, inspect, read_identity};
 use super::{Plan, VERSION, copy};
 use crate::cluster::backup::revision_by_clock;
 use crate::cluster::membership::bootstrap::intent::{FENCE, JOINING};
 use crate::proto::v1::JoinIntent;
 use crate::replicas::identity::Identity;
+use crate::storage::DataDir;
 use crate::types::{GroupId, LogKey, NodeId, PartitionId, ReplicaId};
 use crate::{disk, kv, lineage, meta, raft};
 
@@ -92,8 +93,7 @@ pub async fn apply(plan: &Plan, dir: &Path, copy: &Path) -> Result<Applied, Stri
     }
     check_owner(dir)?;
     let here = dir.display();
-    let identity =
-        Identity::read(dir)?.ok_or_else(|| format!("{here} is not the data directory of a member"))?;
+    let identity = read_identity(&DataDir::open_existing(dir).map_err(|error| error.to_string())?)?;
     let marker = Marker::read(dir)?;
     if identity.cluster_id == plan.new_cluster_id {
         let Some(marker) = marker else {

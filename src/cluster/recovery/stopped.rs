@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::{Cluster, Replica, Report, VERSION};
+use crate::cluster::membership::bootstrap::intent::BOOTSTRAP;
 use crate::lineage::Lineage;
 use crate::replicas::identity::Identity;
 use crate::storage::{self, DataDir};
@@ -28,9 +29,7 @@ impl StoppedNode {
     pub async fn open(dir: &Path) -> Result<StoppedNode, String> {
         check_owner(dir)?;
         let data_dir = DataDir::open_existing(dir).map_err(text)?;
-        let identity = Identity::read(dir)?;
-        let identity = identity
-            .ok_or_else(|| format!("{}: this node was never a member of a cluster", dir.display()))?;
+        let identity = read_identity(&data_dir)?;
         let registry = prometheus::Registry::new();
         let metrics = raft::Metrics::register(&registry).map_err(text)?;
         let wal_metrics = wal::Metrics::register(&registry).map_err(text)?;
@@ -118,6 +117,19 @@ impl StoppedNode {
             state.routing().iter().flat_map(|it| it.routes()).map(|it| (it.partition.0, it.last)).collect();
         Ok(Cluster { last_hashes, members: members.collect(), addresses, partitions: partitions.collect() })
     }
+}
+
+/// Returns the member that a data directory belongs to. A node of a new cluster acknowledges writes shortly before it
+/// stores its identity, so until then, its bootstrap counts.
+pub(super) fn read_identity(data_dir: &DataDir) -> Result<Identity, String> {
+    let dir = data_dir.path();
+    if let Some(identity) = Identity::read(dir)? {
+        return Ok(identity);
+    }
+    BOOTSTRAP
+        .read(dir)?
+        .and_then(|bootstrap| Identity::in_bootstrap(&bootstrap, data_dir.disk_id()))
+        .ok_or_else(|| format!("{}: this node was never a member of a cluster", dir.display()))
 }
 
 /// Checks that this process runs as the owner of the directory. Otherwise the node could not access the files that this

@@ -16,8 +16,8 @@ use rushkv_client::Client;
 use rushkv_client::ScanOptions;
 use rushkv_protocol::error::MISSING_PARTITIONS;
 use rushkv_testkit::bootstrap::{
-    Engine, PEERS, ctl, ctl_until, ctl_until_status, daemon, logs, new_nodes, wait_for_log,
-    wait_until_one_cluster,
+    CRASH_AT, CRASH_TIMEOUT, Engine, PEERS, ctl, ctl_until, ctl_until_status, daemon, logs, new_nodes,
+    wait_for_log, wait_until_one_cluster,
 };
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put, put_until_known};
 use rushkv_testkit::process::{Daemon, free_port};
@@ -231,6 +231,24 @@ async fn a_cluster_without_a_majority_is_recovered(engine: Engine) {
     assert!(!list.contains("node1"), "{list}");
 }
 
+/// A node serves before it stores its identity, so it may have the only copy of acknowledged writes.
+async fn a_node_that_crashed_while_its_cluster_was_created_is_recovered(engine: Engine) {
+    let (dir, mut nodes) = new_nodes(2, engine);
+    nodes[1].set(CRASH_AT, Some("bootstrap.cluster-created"));
+    nodes.iter_mut().for_each(Daemon::start);
+    assert_eq!(tokio::task::block_in_place(|| nodes[1].wait_for_exit(CRASH_TIMEOUT)), None);
+    nodes[1].set(CRASH_AT, None);
+    nodes.remove(0).kill();
+
+    let (data_dir, word) = (&nodes[0].data_dir, Path::new);
+    let report = run_recovery_step(&[word("inspect"), data_dir], &dir.path().join("report.json"));
+    let plan =
+        run_recovery_step(&[word("plan"), &report, word("--lost=node1")], &dir.path().join("plan.json"));
+    run_recovery_step(&[word("apply"), &plan, data_dir, word("--yes")], &dir.path().join("applied"));
+    nodes[0].start();
+    wait_until_one_cluster(&mut nodes, "after the recovery").await;
+}
+
 async fn a_node_with_a_low_disk_does_not_lead(engine: Engine) {
     let (_dir, mut nodes) = new_nodes(3, engine);
     nodes[2].set("RUSHKV__STORAGE__DISK_RESERVE", Some("1000TiB"));
@@ -322,6 +340,7 @@ on_both_engines! {
     a_newcomer_at_a_dead_members_address_is_refused,
     the_only_survivor_of_a_power_cut_serves_stale_reads,
     a_cluster_without_a_majority_is_recovered,
+    a_node_that_crashed_while_its_cluster_was_created_is_recovered,
     a_node_with_a_low_disk_does_not_lead,
     a_join_waits_for_a_node_that_starts,
     a_join_waits_until_the_receiver_is_a_member,

@@ -172,20 +172,11 @@ impl Membership {
         self: &Arc<Membership>,
         bootstrap: Bootstrap,
     ) -> Result<()> {
-        let me = self.data_dir.disk_id();
-        let Some(mine) = bootstrap.initial_members.iter().find(|one| one.disk_id == me).cloned() else {
+        let Some(identity) = Identity::in_bootstrap(&bootstrap, self.data_dir.disk_id()) else {
             return Err(refused("the bootstrap does not contain this data directory"));
         };
         let (dir, content) = (self.data_dir.path().to_path_buf(), bootstrap.clone());
         crate::runtime::try_blocking(move || BOOTSTRAP.write(&dir, &content)).await.map_err(refused)?;
-        let identity = Identity {
-            cluster_id: bootstrap.cluster_id.clone(),
-            number: NodeId(mine.number),
-            name: self.options.name.clone(),
-            disk_id: me.to_string(),
-            bootstrapped_alone: false,
-            former_cluster_ids: Vec::new(),
-        };
         let known = bootstrap.initial_members.clone();
         self.set_local_member(identity, Some(bootstrap), Group0Origin::Existing, &known).await?;
         Ok(())
