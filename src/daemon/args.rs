@@ -68,6 +68,9 @@ pub enum Recover {
         /// The other members, whose disks are permanently lost
         #[arg(long, value_name = "NODE,NODE", value_delimiter = ',')]
         lost: Vec<String>,
+        /// The data directories are older copies, such as volume snapshots: recover even with a majority
+        #[arg(long)]
+        rolled_back: bool,
     },
     /// Back up the data directory of a stopped node, then apply a plan to it
     Apply {

@@ -13,9 +13,9 @@ use super::{EXIT_FAILED, exit_code, logging, runtime};
 use crate::cluster::recovery::{Plan, apply, inspect, plan};
 
 pub const HELP: &str = "\
-Use this only if the disks are permanently lost. If enough nodes can return to form a majority,
-start them instead. Stop all remaining nodes, and keep them stopped until the plan is applied on
-each of them.
+Use this only if the disks are permanently lost, or were reset to older copies. If enough nodes can
+return to form a majority, start them instead. Stop all remaining nodes, and keep them stopped until
+the plan is applied on each of them.
 
   on each node    rushkv recover inspect /var/lib/rushkv > kv2.json
   on one node     rushkv recover plan kv2.json kv3.json --lost kv1,kv4,kv5 > plan.json
@@ -37,7 +37,7 @@ pub(super) fn run(step: &Recover) -> ExitCode {
         Recover::Inspect { dir, temp_dir } => {
             block_on(inspect(dir, temp_dir)).and_then(|report| print(&report))
         }
-        Recover::Plan { reports, lost } => make_plan(reports, lost),
+        Recover::Plan { reports, lost, rolled_back } => make_plan(reports, lost, *rolled_back),
         Recover::Apply { plan, dir, backup, yes } => {
             let backup = backup.clone().unwrap_or_else(|| dir.with_added_extension("before-recovery"));
             apply_plan(plan, dir, &backup, *yes)
@@ -56,9 +56,9 @@ fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, Strin
     runtime().map_err(|error| format!("can't start the runtime: {error}"))?.block_on(work)
 }
 
-fn make_plan(reports: &[PathBuf], lost: &[String]) -> Result<ExitCode, String> {
+fn make_plan(reports: &[PathBuf], lost: &[String], is_rolled_back: bool) -> Result<ExitCode, String> {
     let reports = reports.iter().map(|path| read(path)).collect::<Result<Vec<_>, String>>()?;
-    let plan = plan(reports, lost)?;
+    let plan = plan(reports, lost, is_rolled_back)?;
     eprint!("{}", describe(&plan));
     print(&plan)
 }

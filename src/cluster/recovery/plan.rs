@@ -8,9 +8,12 @@ use super::{Choice, Cluster, Plan, Replica, Report, VERSION};
 
 /// Creates a recovery plan from the reports on all surviving nodes. `lost` contains the names of all other members.
 ///
+/// `is_rolled_back` says that the nodes have older copies of their data. Even a majority of those needs a recovery, or it
+/// would use ETags and fencing tokens again.
+///
 /// # Errors
 /// Returns an error if the reports don't match each other or are incomplete, or if no recovery is necessary.
-pub fn plan(mut reports: Vec<Report>, lost: &[String]) -> Result<Plan, String> {
+pub fn plan(mut reports: Vec<Report>, lost: &[String], is_rolled_back: bool) -> Result<Plan, String> {
     reports.sort_by_key(|report| report.number);
     check(&reports)?;
     let Some((meta, meta_replica)) = choose(&reports, 0, &[]) else {
@@ -24,6 +27,13 @@ pub fn plan(mut reports: Vec<Report>, lost: &[String]) -> Result<Plan, String> {
         return Err(format!("{} can't read its replica of the metadata group", meta.node));
     };
     let Cluster { members, partitions, last_hashes, .. } = cluster;
+    if members.is_empty() {
+        return Err(
+            "these nodes had not created their cluster yet: inspect every node that still has its disk, or start \
+             all nodes with a new data_dir"
+                .into(),
+        );
+    }
     if let Some(former) = reports.iter().find(|report| members.get(&report.number) != Some(&report.node)) {
         return Err(format!("{} is no longer a member: omit its report", former.node));
     }
@@ -56,9 +66,13 @@ pub fn plan(mut reports: Vec<Report>, lost: &[String]) -> Result<Plan, String> {
             None => lost_partitions.push(partition),
         }
     }
-    if lost_partitions.is_empty() && can_serve {
+    if is_rolled_back {
+        chosen.values_mut().for_each(|choice| choice.may_lack_writes = true);
+    } else if lost_partitions.is_empty() && can_serve {
         return Err(
-            "these nodes have a majority of every group, so no recovery is necessary: start them".into()
+            "these nodes have a majority of every group, so no recovery is necessary: start them; if they \
+                    have older copies of their data, add --rolled-back"
+                .into(),
         );
     }
     let replicas = reports.iter().flat_map(|report| &report.replicas);
@@ -187,7 +201,7 @@ mod tests {
     fn planned(reports: Vec<Report>) -> Result<Plan, String> {
         let missing = (1..=3).filter(|number| !reports.iter().any(|report| report.number == *number));
         let missing: Vec<String> = missing.map(|number| format!("node{number}")).collect();
-        plan(reports, &missing)
+        plan(reports, &missing, false)
     }
 
     #[test]
@@ -209,6 +223,21 @@ mod tests {
             let plan = planned(vec![one]).unwrap();
             assert!(plan.chosen.values().all(|choice| choice.may_lack_writes == may_lack_writes));
         }
+    }
+
+    #[test]
+    fn a_cluster_that_was_never_created_has_no_plan() {
+        let mut one = survivor(1, [(1, 1); 3]);
+        one.cluster.as_mut().unwrap().members.clear();
+        assert!(planned(vec![one]).unwrap_err().contains("had not created their cluster"));
+    }
+
+    #[test]
+    fn a_majority_is_recovered_only_after_a_rollback() {
+        let all = || (1..=3).map(|number| survivor(number, [(1, 10); 3])).collect();
+        assert!(plan(all(), &[], false).unwrap_err().contains("--rolled-back"));
+        let plan = plan(all(), &[], true).unwrap();
+        assert!(plan.chosen.values().all(|choice| choice.may_lack_writes));
     }
 
     #[test]
@@ -277,7 +306,7 @@ mod tests {
         let one = || vec![survivor(1, [(1, 1); 3])];
         for lost in [&["node2"][..], &[], &["node2", "node4"]] {
             let lost: Vec<String> = lost.iter().map(|name| name.to_string()).collect();
-            let error = plan(one(), &lost).unwrap_err();
+            let error = plan(one(), &lost, false).unwrap_err();
             assert!(error.contains("--lost node2,node3"), "{error}");
         }
     }

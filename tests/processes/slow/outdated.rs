@@ -13,6 +13,7 @@ use rushkv_testkit::bootstrap::{
 };
 use rushkv_testkit::cluster::{get, put};
 use rushkv_testkit::process::{Daemon, free_port};
+use rushkv_testkit::tools::ok;
 
 const HEALTH: &[&str] = &["cluster", "health"];
 const ACCEPT_LOSS: &[&str] = &["cluster", "accept-loss", "--yes"];
@@ -254,22 +255,78 @@ async fn a_copy_from_before_the_joins_does_not_serve_alone() {
     wait_until_healthy(&nodes).await;
 }
 
-/// Restores all nodes from snapshots of different instants, of which only the last one has "new".
-async fn restore_all(nodes: &mut [Daemon]) {
+/// Returns snapshots of all nodes from different instants, of which only the last one has "new".
+async fn snapshot_all(nodes: &mut [Daemon]) -> Vec<PathBuf> {
     let mut copies = Vec::new();
     for (at, value) in ["older", "old", "new"].into_iter().enumerate() {
         write(&nodes[0], value).await;
         wait_until_healthy(nodes).await;
         copies.push(snapshot(&mut nodes[at]).await);
     }
+    copies
+}
+
+fn roll_back_all(nodes: &mut [Daemon], copies: Vec<PathBuf>) {
     nodes.iter_mut().for_each(Daemon::kill);
     nodes.iter().zip(copies).for_each(|(node, copy)| roll_back(node, &copy));
+}
+
+fn start_at_other_addresses(nodes: &mut [Daemon]) {
+    nodes.iter_mut().for_each(|node| node.port = free_port());
+    let peers: Vec<String> = nodes.iter().map(Daemon::address).collect();
+    for node in nodes {
+        node.set(PEERS, Some(&peers.join(",")));
+        node.start();
+    }
+}
+
+/// Recovers stopped nodes as the runbook for volume snapshots does.
+fn recover_rolled_back(nodes: &[Daemon]) {
+    let recover = |step: &str| {
+        let mut command = Command::new(rushkv_testkit::program("rushkv"));
+        command.args(["recover", step]);
+        command
+    };
+    let reports: Vec<PathBuf> = nodes.iter().map(|node| node.data_dir.with_extension("report")).collect();
+    for (node, report) in nodes.iter().zip(&reports) {
+        fs::write(report, ok(recover("inspect").arg(&node.data_dir).output().unwrap())).unwrap();
+    }
+    let plan = nodes[0].data_dir.with_extension("plan");
+    fs::write(&plan, ok(recover("plan").args(&reports).arg("--rolled-back").output().unwrap())).unwrap();
+    for node in nodes {
+        ok(recover("apply").args([&plan, &node.data_dir]).arg("--yes").output().unwrap());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_from_snapshots_repeats_no_revision_or_etag() {
+    for has_other_addresses in [false, true] {
+        let (_dir, mut nodes) = start("fjall").await;
+        let copies = snapshot_all(&mut nodes).await;
+        let lost = client(&nodes[0]).put("key", "lost").await.unwrap();
+        roll_back_all(&mut nodes, copies);
+
+        recover_rolled_back(&nodes);
+        match has_other_addresses {
+            true => start_at_other_addresses(&mut nodes),
+            false => nodes.iter_mut().for_each(Daemon::start),
+        }
+        wait_until_healthy(&nodes).await;
+        assert_eq!(read(&nodes[0]).await, "new");
+        // Revisions come from the clock now, which is far beyond any log index of this test.
+        let next = client(&nodes[0]).put("key", "next").await.unwrap();
+        assert!(
+            next.revision > lost.revision + 1_000_000 && next.etag != lost.etag,
+            "{next:?} after {lost:?}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_from_snapshots_continues_with_the_newest() {
     let (_dir, mut nodes) = start("fjall").await;
-    restore_all(&mut nodes).await;
+    let copies = snapshot_all(&mut nodes).await;
+    roll_back_all(&mut nodes, copies);
     nodes.iter_mut().for_each(Daemon::start);
     wait_until_healthy(&nodes).await;
     assert_eq!(read(&nodes[0]).await, "new");
@@ -278,13 +335,9 @@ async fn a_cluster_from_snapshots_continues_with_the_newest() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_from_snapshots_needs_one_command_at_other_addresses() {
     let (_dir, mut nodes) = start("fjall").await;
-    restore_all(&mut nodes).await;
-    nodes.iter_mut().for_each(|node| node.port = free_port());
-    let peers: Vec<String> = nodes.iter().map(Daemon::address).collect();
-    for node in &mut nodes {
-        node.set(PEERS, Some(&peers.join(",")));
-        node.start();
-    }
+    let copies = snapshot_all(&mut nodes).await;
+    roll_back_all(&mut nodes, copies);
+    start_at_other_addresses(&mut nodes);
     wait_for_problem(&nodes[0], "NODE_OUTDATED").await;
     wait_for_problem(&nodes[1], "NODE_OUTDATED").await;
     accept_loss(&nodes[0]);
