@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::{DeleteRequest, PutRequest};
+use rushkv_client::{Client, Txn, Write};
 use rushkv_testkit::cluster::WAIT_MAX;
 use rushkv_testkit::process::Daemon;
 use rushkv_testkit::tools::parts;
@@ -84,6 +86,27 @@ async fn writes_that_are_only_in_the_log_are_saved() {
         let (exit, saved, err) = salvage(&daemon.data_dir);
         assert_eq!((exit, saved), (0, records), "{engine}: {err}");
     }
+}
+
+/// A transaction is acknowledged as soon as one partition has its decision. The others store their writes later.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_that_has_just_committed_is_saved_whole() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut daemon = Daemon::new(&dir.path().join("data"), "fjall").env("RUSHKV__CLUSTER__PARTITIONS", "4");
+    daemon.start();
+    daemon.wait_until_serving().await;
+    let client = Client::connect(&daemon.address()).unwrap().with_timeout(WAIT_MAX);
+    let keys = |numbers: Range<u32>| numbers.map(|number| format!("k{number}"));
+    for key in keys(0..12) {
+        client.put(key, "old").await.unwrap();
+    }
+
+    let deletes = keys(0..6).map(Write::delete);
+    let puts = keys(6..18).map(|key| Write::put(key, "new"));
+    client.txn(deletes.chain(puts).fold(Txn::default(), Txn::then)).await.unwrap();
+    daemon.kill();
+    let (exit, saved, err) = salvage(&daemon.data_dir);
+    assert_eq!((exit, saved), (0, keys(6..18).map(|key| (key, "new".into())).collect()), "{err}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

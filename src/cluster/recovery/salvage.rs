@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::copy::{Temporary, copy_tree};
 use crate::hint::START_OVER;
-use crate::kv::salvage::{Losses, Partition};
+use crate::kv::salvage::{Commits, Losses, Partition};
 use crate::kv::{self, Assignment, Record};
 use crate::raft::{self, SalvagedKeyspace};
 use crate::storage::{self, DataDir, Engine, Loss};
@@ -138,6 +138,10 @@ impl Copy<'_> {
         let is_clean = self.options.dir.join("CLEAN").exists();
         self.replay(&mut replicas, &losses, is_clean).await;
 
+        let mut commits = Commits::new();
+        for replica in &replicas {
+            replica.partition.add_commits(&mut commits)?;
+        }
         let assignments = replicas.iter().filter_map(|replica| replica.partition.assignment());
         let filling: Vec<Assignment> = assignments.filter(|assignment| !assignment.is_open).collect();
         replicas.retain(|replica| self.is_wanted(replica));
@@ -147,7 +151,7 @@ impl Copy<'_> {
         }
         let mut is_complete = true;
         for mut replica in replicas {
-            replica.partition.settle(is_clean || self.engine.recovers_prefix())?;
+            replica.partition.settle(is_clean || self.engine.recovers_prefix(), &commits)?;
             let report = self.save(replica, &filling, output)?;
             output.report(&report);
             is_complete &= report.losses.is_empty();

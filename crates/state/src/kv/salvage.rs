@@ -3,11 +3,12 @@
 //! If the records add up to the totals, a corrupted block or blob held nothing that is still needed. If they don't,
 //! something is lost, even if no corruption was found.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds as _;
 
 use bytes::Bytes;
 use rushkv_base::codec::Malformed;
+use rushkv_protocol::txn::effect::Changed;
 use rushkv_raft::{Keyspace, strip_range};
 use rushkv_storage::{KeyRange, Loss, Order, prefix_range};
 
@@ -16,7 +17,7 @@ use super::codec::{Stored, decode_stored, decode_value};
 use super::expiry::Time;
 use super::machine::{ASSIGNMENTS, RECORD, TIME, TOTALS};
 use super::totals::{Summary, count};
-use super::txn::entries::{self, Item};
+use super::txn::entries::{self, AttemptId, Item};
 use super::{Assignment, Record, StateError};
 
 /// What is missing from a partition. The keys are those of clients.
@@ -38,6 +39,9 @@ impl Losses {
     }
 }
 
+/// The transactions that are known to have committed, each with whether its conditions held.
+pub type Commits = BTreeMap<AttemptId, bool>;
+
 /// A partition in the copy.
 #[derive(Debug)]
 pub struct Partition {
@@ -47,6 +51,8 @@ pub struct Partition {
     outdated_state: BTreeSet<Bytes>,
     /// The log index of the newest record before the log was applied.
     newest: u64,
+    /// The writes of committed transactions that the partition has not stored yet.
+    committed: Changed,
 }
 
 impl Partition {
@@ -77,7 +83,7 @@ impl Partition {
         }
         keyspace.discard(corrupted.iter())?;
         losses.keys.extend(corrupted.into_iter().filter_map(of_client));
-        Ok(Partition { keyspace, losses, outdated_state, newest })
+        Ok(Partition { keyspace, losses, outdated_state, newest, committed: Changed::new() })
     }
 
     /// Returns whether no record was found.
@@ -97,9 +103,23 @@ impl Partition {
         self.totals().map(|totals| totals.keys)
     }
 
+    /// Adds the transactions that this partition has decided. Call this after the log has been applied.
+    pub fn add_commits(&self, commits: &mut Commits) -> Result<(), StateError> {
+        let read = entries::read_all(&self.keyspace.long_view()?, |entries::Stored { item, .. }| {
+            if let Item::Decision(decision) = item {
+                commits.insert(decision.attempt, decision.succeeded);
+            }
+        });
+        match read {
+            // Without its decision, the keys of a transaction count as lost.
+            Ok(_) | Err(StateError::Malformed(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Compares the records with the totals. Call this after the log has been applied. `are_totals_original` is false if
     /// that has counted them again.
-    pub fn settle(&mut self, are_totals_original: bool) -> Result<(), StateError> {
+    pub fn settle(&mut self, are_totals_original: bool, commits: &Commits) -> Result<(), StateError> {
         let counted = count(&self.keyspace.long_view()?, |_| true)?.unwrap_or_default().summary;
         // A partition without writes has no totals, but an assignment.
         let totals = self
@@ -117,14 +137,16 @@ impl Partition {
         if self.assignment().is_none() && self.losses.unknown.is_empty() {
             self.losses.unknown.push("it is unknown which keys belong to the partition".into());
         }
-        self.add_unfinished()
+        self.add_unfinished(commits)
     }
 
-    /// Counts the keys that intents would write as lost. Only their homes know whether these transactions have committed.
-    fn add_unfinished(&mut self) -> Result<(), StateError> {
+    /// Takes the writes of the intents that have committed. The keys of the others count as lost, because their homes may be
+    /// on other nodes.
+    fn add_unfinished(&mut self, commits: &Commits) -> Result<(), StateError> {
+        let mut intents = Vec::new();
         let read = entries::read_all(&self.keyspace.long_view()?, |entries::Stored { item, .. }| {
             if let Item::Intent { intent, .. } = item {
-                self.losses.keys.extend(intent.then.into_keys().chain(intent.otherwise.into_keys()));
+                intents.push(intent);
             }
         });
         let expected = self.value(TOTALS, Summary::decode).map(|(_, bookkeeping)| bookkeeping.txn_hash);
@@ -135,6 +157,15 @@ impl Partition {
             }
             Err(error) => return Err(error),
         }
+        // If later writes may be missing, so may the end of an intent, and its records may be outdated.
+        let is_current = self.losses.unknown.is_empty() && self.outdated_state.is_empty();
+        for intent in intents {
+            match commits.get(&intent.lock.attempt).filter(|_| is_current) {
+                Some(true) => self.committed.extend(intent.then),
+                Some(false) => self.committed.extend(intent.otherwise),
+                None => self.losses.keys.extend(intent.then.into_keys().chain(intent.otherwise.into_keys())),
+            }
+        }
         Ok(())
     }
 
@@ -144,20 +175,34 @@ impl Partition {
         mut visit: impl FnMut(Bytes, Record, bool) -> Result<(), E>,
     ) -> Result<Losses, E> {
         let now = self.value(TIME, Time::decode).map(|time| time.now);
+        let mut pass = |losses: &mut Losses, key: Bytes, record: Record, is_doubtful: bool| {
+            // Without the time, a key may have expired.
+            if is_doubtful || (record.expiry != 0 && now.is_none()) {
+                losses.outdated.insert(key.clone());
+            }
+            let is_outdated = losses.outdated.contains(&key);
+            record.at(now.unwrap_or(0)).map_or(Ok(()), |record| visit(key, record, is_outdated))
+        };
         let view = self.keyspace.long_view().map_err(StateError::from)?;
         for pair in view.scan(prefix_range(&[RECORD]), Order::Ascending) {
             let (key, value) = pair.map_err(StateError::from)?;
             let key = key.slice(1..);
+            if self.committed.contains_key(&key) {
+                continue;
+            }
             let Stored { index, record: Some(record) } = decode_stored(&key, &value)? else { continue };
-            // The log may have changed a value that was lost, and without the time, a key may have expired.
+            // The log may have changed a value that was lost.
             let is_guessed =
                 index > self.newest && self.losses.ranges.iter().any(|range| range.contains(&key));
-            if self.losses.keys.remove(&key) || is_guessed || (record.expiry != 0 && now.is_none()) {
-                self.losses.outdated.insert(key.clone());
-            }
-            if let Some(record) = record.at(now.unwrap_or(0)) {
-                let is_outdated = self.losses.outdated.contains(&key);
-                visit(key, record, is_outdated)?;
+            let is_doubtful = self.losses.keys.remove(&key) || is_guessed;
+            pass(&mut self.losses, key, record, is_doubtful)?;
+        }
+        for (key, record) in self.committed {
+            // This write has replaced whatever was lost of the key.
+            self.losses.keys.remove(&key);
+            self.losses.outdated.remove(&key);
+            if let Some(record) = record {
+                pass(&mut self.losses, key, record, false)?;
             }
         }
         Ok(self.losses)

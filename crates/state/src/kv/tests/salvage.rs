@@ -4,7 +4,7 @@ use rushkv_storage::Loss;
 
 use super::*;
 use crate::kv::machine::{ASSIGNMENTS, TOTALS};
-use crate::kv::salvage::Partition;
+use crate::kv::salvage::{Commits, Partition};
 
 fn outdated(keys: &[&'static [u8]]) -> Vec<Loss> {
     keys.iter().map(|key| Loss::Outdated(Bytes::from_static(key))).collect()
@@ -17,7 +17,7 @@ fn only_current_totals_show_that_nothing_is_lost() {
     run(&mut bench, &mut machine, 1, &[put("a", "old", Precondition::None)]);
     for (found, is_lost) in [(outdated(&[b"ra"]), false), (outdated(&[b"ra", TOTALS]), true)] {
         let mut partition = Partition::open(bench.keyspace(), found).unwrap();
-        partition.settle(true).unwrap();
+        partition.settle(true, &Commits::new()).unwrap();
         let losses = partition.read(|_, _, _| Ok::<(), StateError>(())).unwrap();
         assert_eq!(losses.outdated.contains(&b"a"[..]), is_lost);
     }
