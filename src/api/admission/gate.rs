@@ -88,6 +88,7 @@ fn check_grpc_conditions(headers: &HeaderMap) -> Result<()> {
 /// Returns an error if the call is addressed to another cluster.
 pub(in crate::api) fn check_cluster(node: &impl Backend, cluster: Option<&str>) -> Result<()> {
     let Some(cluster) = cluster.filter(|id| !node.belongs_to_cluster(id)) else { return Ok(()) };
-    let message = "the call is addressed to a cluster that this node does not belong to";
+    let message = "the call is addressed to a cluster that this node does not belong to; if the cluster is being \
+                   restored, retry afterwards";
     Err(Error::new(Reason::WrongCluster, message).with(REQUESTED_CLUSTER, excerpt(cluster)))
 }

@@ -196,7 +196,7 @@ pub const BACKUP_FAILING: Kind = Kind {
     reason: "BACKUP_FAILING",
     severity: Severity::Warning,
     title: "The newest backup can't be restored",
-    fix: "repair the target; backup run then makes a new backup, and its log says how far it is",
+    fix: "follow the message, or repair the target; backup run then makes a new backup, and its log says how far it is",
 };
 
 pub const CLUSTER_AWAITS_RESTORE: Kind = Kind {

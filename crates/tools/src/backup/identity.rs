@@ -112,7 +112,7 @@ impl Identity {
         if self.claim.is_none() && was_used {
             return Err(refused(format!(
                 "{target} is missing or empty, but this cluster has made backups there; mount it again; if they are gone, \
-                 run rushkvctl backup create --start-over"
+                 run rushkvctl backup create {target} --start-over"
             )));
         }
         Ok(())
@@ -126,9 +126,9 @@ impl Identity {
             None => "is missing or empty",
         };
         Err(Fault::Damage(format!(
-            "{} is no longer the target {opened:08x}, but {found}; mount it again; if it is gone, run rushkvctl backup \
-             create --start-over, and restart backup run",
-            self.url
+            "{url} is no longer the target {opened:08x}, but {found}; mount it again; if it is gone, run rushkvctl \
+             backup create {url} --start-over, and restart backup run",
+            url = self.url
         )))
     }
 
@@ -149,11 +149,13 @@ impl Identity {
             Some(claim) => &claim.owner,
         };
         let hint = match self.is_related(cluster) {
-            true => {
-                "if this one has replaced that one for good, run rushkvctl backup create --take-over; for a drill, use \
-                     another directory or prefix"
+            true => format!(
+                "if this one has replaced that one for good, run rushkvctl backup create {url} --take-over; for a drill, \
+                 use another directory or prefix"
+            ),
+            false => {
+                "if this one is new, restore it from them; otherwise, use another directory or prefix".into()
             }
-            false => "if this one is new, restore it from them; otherwise, use another directory or prefix",
         };
         Err(refused(format!("{url} has backups of cluster {other}, but this is cluster {own}; {hint}")))
     }

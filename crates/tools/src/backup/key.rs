@@ -166,9 +166,9 @@ pub fn require(key: &Key, args: &KeyArgs, has_secret: bool) -> Result<()> {
         return Ok(());
     }
     Err(Fault::Usage(format!(
-        "the cluster is secured, but there is no backup key; add --key-file FILE, or put the key at {DEFAULT_FILE} \
-         (rushkvctl backup generate-key creates one); with --no-key, whoever has access to the target can read all data \
-         and forge backups"
+        "the cluster is secured, but there is no backup key; copy the key of these backups to {DEFAULT_FILE}, or add \
+         --key-file FILE; for a first backup, rushkvctl backup generate-key creates one; with --no-key, whoever has \
+         access to the target can read all data and forge backups"
     )))
 }
 

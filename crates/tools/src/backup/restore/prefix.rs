@@ -131,6 +131,10 @@ pub async fn restore(
         );
         return Err(crate::terminal::Fault::not_found(message));
     }
+    // An application that kept running has probably created the deleted keys again.
+    if writer.existing > 0 {
+        printer.message("Some keys exist, and keep their present values. To replace them, add --overwrite.");
+    }
     if args.dry_run {
         printer.message(
             "Nothing was changed, and the right to write was not checked. This would be the result:",

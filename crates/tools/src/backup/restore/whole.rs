@@ -275,8 +275,8 @@ fn warn(newest: &Cut, restored: &Cut, cluster: &Cut, printer: &mut Printer) {
             "the old cluster had a secret, and this one has none: anyone who can connect has full access",
         ),
         _ => warn(
-            "this cluster has another secret than the old one, so the old URLs of applications don't work; to fix \
-             that, stop all nodes, and start them with the old secret file",
+            "this cluster has another secret than the old one, so the old URLs of applications don't work; unless \
+             you have replaced the old secret, stop all nodes, and start them with it",
         ),
     }
     if !newest.users.is_empty() {
