@@ -79,6 +79,22 @@ impl Site {
         Client::connect(&self.socket()).unwrap().with_timeout(WAIT_MAX)
     }
 
+    /// Closes the cluster for the restore of another point, which stores some keys.
+    async fn interrupt_a_restore(&self) {
+        let restore = v1::Restore { id: 1, point: "another point".into(), ..Default::default() };
+        let begin = v1::BeginRestoreRequest { restore: Some(restore), ..Default::default() };
+        let closed = self.client().begin_restore(begin).await.unwrap().cluster.unwrap();
+        let import = v1::ImportRecordsRequest {
+            generation: closed.partitions[0].generation,
+            position: vec![1].into(),
+            changes: (0..4000)
+                .map(|it| v1::Change { key: format!("left{it}").into(), version: 1, ..Default::default() })
+                .collect(),
+            ..Default::default()
+        };
+        self.client().import_records(0, &import).await.unwrap();
+    }
+
     /// Writes values of 100 KiB that can't be compressed.
     async fn fill(&self, prefix: &str, count: usize) {
         let (client, mut rng) = (self.client(), Random::new(1));
@@ -195,6 +211,31 @@ fn a_drill_does_not_take_the_target_over_and_a_replacement_does() {
     until("the copy serves", || copy.cli(&["get", "owner"]).stdout == b"copy");
 }
 
+/// The records of the restore must not count as those of clients, for which the cluster would be opened.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_starts_again_after_a_recovery() {
+    let dir = tempfile::tempdir().unwrap();
+    let (target, old) = (&path(&dir, "target"), Site::start());
+    ok(old.cli(&["put", "saved", "v"]));
+    old.json(&["backup", "create", target]);
+    let mut new = Site::start();
+    new.interrupt_a_restore().await;
+    new.node.kill();
+
+    let recover =
+        |words: &[&str]| ok(Command::new(program("rushkv")).arg("recover").args(words).output().unwrap());
+    let (data, report, plan) =
+        (new.node.data_dir.to_str().unwrap(), path(&dir, "report"), path(&dir, "plan"));
+    fs::write(&report, recover(&["inspect", data])).unwrap();
+    fs::write(&plan, recover(&["plan", &report, "--rolled-back"])).unwrap();
+    recover(&["apply", &plan, data, "--yes"]);
+    new.node.start();
+    until("the node runs", || new.ctl(&["cluster", "info"]).status.success());
+
+    new.json(&["restore", target, "--replace"]);
+    assert_eq!(ok(new.cli(&["scan", "--keys-only"])), "saved\n");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_can_be_replaced_by_a_salvage() {
     let dir = tempfile::tempdir().unwrap();
@@ -203,20 +244,8 @@ async fn a_restore_can_be_replaced_by_a_salvage() {
     let backup = old.json(&["backup", "create", target]);
     fs::remove_file(segment(target, &backup, 1)).unwrap();
 
-    // An earlier restore has stored a key, and was interrupted.
     let new = Site::start();
-    let restore = v1::Restore { id: 1, point: "another point".into(), ..Default::default() };
-    let begin = v1::BeginRestoreRequest { restore: Some(restore), ..Default::default() };
-    let closed = new.client().begin_restore(begin).await.unwrap().cluster.unwrap();
-    let import = v1::ImportRecordsRequest {
-        generation: closed.partitions[0].generation,
-        position: vec![1].into(),
-        changes: (0..4000)
-            .map(|it| v1::Change { key: format!("left{it}").into(), version: 1, ..Default::default() })
-            .collect(),
-        ..Default::default()
-    };
-    new.client().import_records(0, &import).await.unwrap();
+    new.interrupt_a_restore().await;
 
     new.fails(&["restore", target], 4, "--replace");
     new.fails(&["restore", target, "--replace"], 1, "--salvage");
@@ -278,6 +307,8 @@ fn an_older_backup_does_not_silently_replace_one_that_has_lost_its_points() {
     let older = older["backup"].as_str().unwrap();
     site.fails(&["restore", target, "--prefix=k", "--overwrite"], 1, &format!("--backup {older}"));
     assert_eq!(ok(site.cli(&["get", "k"])), "new");
+    let (code, _, message) = parts(site.ctl(&["restore", target, "--prefix=k", "--backup", older]));
+    assert!(code == 0 && message.contains("To replace them, add --overwrite"), "{message}");
     site.json(&["restore", target, "--prefix=k", "--overwrite", "--backup", older]);
     assert_eq!(ok(site.cli(&["get", "k"])), "old");
 }

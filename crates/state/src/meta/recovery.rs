@@ -41,6 +41,10 @@ impl State {
         }
         self.backups.add_ancestor(std::mem::replace(&mut self.cluster_id, cluster_id));
         self.revision_base = revision_after_loss(revision_base, self.revision_base);
+        // The new generations forget how far a restore has come, so it has to discard its records and start again.
+        if let Some(restore) = &mut self.backups.restore {
+            restore.replaces = Some(restore.id);
+        }
         self.sealed = None;
         self.absent.clear();
         self.moves.clear();
