@@ -101,6 +101,7 @@ async fn the_local_administrator_creates_users_whose_url_is_sufficient() {
     }
     let error = app.put("confidential", "v").await.unwrap_err();
     assert_eq!((error.reason, error.happened()), (Reason::PermissionDenied, Happened::No), "{error}");
+    assert!(error.message.contains("it has only the rule 'read,write app/*'"), "{error}");
     assert!(error.message.contains("--add 'write confidential*'"), "{error}");
     assert!(admin.get("confidential").await.unwrap().is_none());
     let started = std::time::Instant::now();

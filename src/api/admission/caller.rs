@@ -303,7 +303,11 @@ impl Session {
             return Error::new(Reason::PermissionDenied, message);
         }
         let rule = quote(&Rule::new(action, shortened(keys.prefix())).text());
-        let message = format!("{problem}; to allow it, run: rushkvctl user allow {user} --add {rule}");
+        // The usual cause is a wrong prefix in the application, which the present rules reveal.
+        let rules = describe_rules(&self.login.user.rules);
+        let message = format!(
+            "{problem}; it has {rules}; to allow more, run: rushkvctl user allow {user} --add {rule}"
+        );
         Error::new(Reason::PermissionDenied, message)
     }
 }
@@ -341,6 +345,18 @@ impl<'a> Keys<'a> {
             Keys::Range(Some(start), None) => format!("all keys from {} onwards", show(start)),
             Keys::Range(None, Some(end)) => format!("all keys before {}", show(end)),
         }
+    }
+}
+
+/// Names the first rules of a user for an error.
+fn describe_rules(rules: &Rules) -> String {
+    const SHOWN: usize = 3;
+    let shown: Vec<String> = rules.0.iter().take(SHOWN).map(|rule| quote(shortened(&rule.text()))).collect();
+    match rules.0.len() {
+        0 => "no rules".to_string(),
+        1 => format!("only the rule {}", shown[0]),
+        2..=SHOWN => format!("the rules {}", shown.join(", ")),
+        count => format!("the rules {} and {} more", shown.join(", "), count - SHOWN),
     }
 }
 
