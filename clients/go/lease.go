@@ -139,7 +139,7 @@ func (c *Client) acquireLease(ctx context.Context, t terms, start claim) (*lease
 		return l, nil
 	case <-ctx.Done():
 		l.giveUp()
-		err := newError(ErrOutcomeUnknown, transport.OutcomeUnknown, "no response to the put of %.64q in time; it is deleted again", t.key)
+		err := newError(ErrOutcomeUnknown, transport.OutcomeUnknown, "the context ended before the put of %.64q had a response; the key is deleted again", t.key)
 		err.cause = transport.ErrorOf(ctx)
 		return nil, err
 	}
