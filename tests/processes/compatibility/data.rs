@@ -9,7 +9,7 @@ use rushkv_testkit::program;
 use rushkv_testkit::tools::ok;
 use serde_json::Value;
 
-use super::releases;
+use super::{releases, repository};
 
 /// A node with the secret of an unpacked archive.
 struct Site {
@@ -56,13 +56,27 @@ impl Site {
         parse(&fs::read_to_string(self.dir.path().join(name)).unwrap())
     }
 
-    /// Compares the records and the users with the answers of the release.
-    fn check_answers(&self, ignored_fields: &[&str]) {
-        let check = |name: &str, present: Vec<Value>| {
-            assert_contains(&present.into(), &self.read(name).into(), ignored_fields, name);
-        };
-        check("answers/records.json", self.cli(&["scan"]));
-        check("answers/users.json", self.ctl(&["user", "list"]));
+    /// Compares a response with the one that the release has given.
+    fn check(&self, name: &str, present: Vec<Value>, ignored_fields: &[&str]) {
+        assert_contains(&present.into(), &self.read(name).into(), ignored_fields, name);
+    }
+
+    fn check_records_and_users(&self) {
+        self.check("answers/records.json", self.cli(&["scan"]), &["ttl_ms"]);
+        self.check("answers/users.json", self.ctl(&["user", "list"]), &[]);
+    }
+
+    fn check_quotas(&self) {
+        // The usage may still be counted.
+        self.check("answers/quotas.json", self.ctl(&["quota", "list"]), &["state", "used_bytes"]);
+    }
+
+    /// Restores the backup of an archive into a new node.
+    async fn restore(archive: &Path) -> Site {
+        let site = Site::start(archive, "new", "fjall").await;
+        site.ctl(&["backup", "verify", "backups", "--key-file=backup.key"]);
+        site.ctl(&["restore", "backups", "--key-file=backup.key", "--keep-ttl"]);
+        site
     }
 }
 
@@ -100,7 +114,8 @@ async fn open_data_directories(engine: &'static str) {
         let site = Site::start(&release.join(format!("{engine}.tar.gz")), "data", engine).await;
         // The node was killed right after this write. The command fails if there is no such key.
         site.cli(&["delete", "only-in-the-data-directory"]);
-        site.check_answers(&["ttl_ms"]);
+        site.check_records_and_users();
+        site.check_quotas();
         let settings = site.ctl(&["cluster", "settings"]);
         assert_eq!(setting(&settings, "partitions"), "2");
         assert_eq!(setting(&settings, "scrub_interval"), "7d");
@@ -122,10 +137,17 @@ async fn data_directories_of_sled_open() {
 #[tokio::test]
 async fn backups_are_restored() {
     for release in releases() {
-        let site = Site::start(&release.join("sled.tar.gz"), "new", "fjall").await;
-        site.ctl(&["backup", "verify", "backups", "--key-file=backup.key"]);
-        site.ctl(&["restore", "backups", "--key-file=backup.key", "--keep-ttl"]);
-        site.check_answers(&["ttl_ms"]);
+        let site = Site::restore(&release.join("sled.tar.gz")).await;
+        site.check_records_and_users();
+        site.check_quotas();
         assert_eq!(setting(&site.ctl(&["cluster", "settings"]), "scrub_interval"), "7d");
     }
+}
+
+/// The data directories of builds before 0.1.0 are refused, so a backup is how their users keep their data. This one is
+/// from commit 68f83588, which had no quotas and did not remember revoked tokens.
+#[tokio::test]
+async fn a_backup_from_before_the_first_release_is_restored() {
+    let site = Site::restore(&repository().join("tests/fixtures/backup-before-0.1.0.tar.gz")).await;
+    site.check_records_and_users();
 }
