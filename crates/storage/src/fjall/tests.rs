@@ -109,6 +109,17 @@ fn the_journal_may_end_anywhere() {
     }
 }
 
+/// An item has the length of its value twice, and a page can end between the two.
+#[test]
+fn the_journal_may_end_within_the_head_of_an_item() {
+    const FIRST_LENGTH_END: usize = 13 + 17;
+    let (dir, durable) = database();
+    let mut torn = fs::read(journal(dir.path())).unwrap();
+    torn[durable + FIRST_LENGTH_END..].fill(0);
+    fs::write(journal(dir.path()), torn).unwrap();
+    assert_eq!(prefix(&Fjall::open(dir.path(), &OPTIONS).unwrap()), 3);
+}
+
 /// After a failed fsync, the kernel considers the pages clean, so an fsync alone would not write them again.
 #[test]
 fn the_end_of_the_journal_is_rewritten_unless_it_was_checkpointed() {
