@@ -88,7 +88,8 @@ impl Site {
             generation: closed.partitions[0].generation,
             position: vec![1].into(),
             changes: (0..4000)
-                .map(|it| v1::Change { key: format!("left{it}").into(), version: 1, ..Default::default() })
+                .map(|number| format!("left{number}"))
+                .map(|key| v1::Change { key: key.into(), version: 1, ..Default::default() })
                 .collect(),
             ..Default::default()
         };
@@ -215,7 +216,8 @@ fn a_drill_does_not_take_the_target_over_and_a_replacement_does() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_starts_again_after_a_recovery() {
     let dir = tempfile::tempdir().unwrap();
-    let (target, old) = (&path(&dir, "target"), Site::start());
+    let target = &path(&dir, "target");
+    let old = Site::start();
     ok(old.cli(&["put", "saved", "v"]));
     old.json(&["backup", "create", target]);
     let mut new = Site::start();
@@ -224,8 +226,9 @@ async fn a_restore_starts_again_after_a_recovery() {
 
     let recover =
         |words: &[&str]| ok(Command::new(program("rushkv")).arg("recover").args(words).output().unwrap());
-    let (data, report, plan) =
-        (new.node.data_dir.to_str().unwrap(), path(&dir, "report"), path(&dir, "plan"));
+    let data = new.node.data_dir.to_str().unwrap();
+    let report = path(&dir, "report");
+    let plan = path(&dir, "plan");
     fs::write(&report, recover(&["inspect", data])).unwrap();
     fs::write(&plan, recover(&["plan", &report, "--rolled-back"])).unwrap();
     recover(&["apply", &plan, data, "--yes"]);

@@ -240,7 +240,8 @@ async fn a_node_that_crashed_while_its_cluster_was_created_is_recovered(engine: 
     nodes[1].set(CRASH_AT, None);
     nodes.remove(0).kill();
 
-    let (data_dir, word) = (&nodes[0].data_dir, Path::new);
+    let data_dir = &nodes[0].data_dir;
+    let word = Path::new;
     let report = run_recovery_step(&[word("inspect"), data_dir], &dir.path().join("report.json"));
     let plan =
         run_recovery_step(&[word("plan"), &report, word("--lost=node1")], &dir.path().join("plan.json"));
