@@ -133,7 +133,10 @@ pub async fn restore(
     }
     // An application that kept running has probably created the deleted keys again.
     if writer.existing > 0 {
-        printer.message("Some keys exist, and keep their present values. To replace them, add --overwrite.");
+        printer.message(
+            "Some keys exist, and keep their present values. To replace them, add --overwrite. It resets all saved keys \
+             with the prefix, also those that nobody deleted.",
+        );
     }
     if args.dry_run {
         printer.message(
