@@ -1,6 +1,7 @@
 """Runs the requests of the shared scenarios with the asyncio client. ../../scenarios/README.md describes them."""
 
 import asyncio
+import collections
 import contextlib
 import json
 import logging
@@ -27,7 +28,12 @@ CONDITIONS = {
     "etag": rushkv.HasEtag,
     "create_revision": lambda key, revision: rushkv.HasCreateRevision(key, int(revision)),
 }
-handles, logs, calls = {}, [], []
+# Without a limit, the soak would take the logs and calls for a leak of the library.
+LINES_MAX = 1000
+
+handles = {}
+logs = collections.deque(maxlen=LINES_MAX)
+calls = collections.deque(maxlen=LINES_MAX)
 
 
 class Journal(logging.Handler):
@@ -119,9 +125,9 @@ async def run(request):
             value = live_map.get(key)
             return value and value.decode()
         case "logs", _:
-            return logs
+            return list(logs)
         case "calls", _:
-            return calls
+            return list(calls)
         case "snapshot", _:
             handles[handle] = await kv.snapshot(request["prefix"])
         case "audit", None:

@@ -164,6 +164,9 @@ func (d *driver) list(ctx context.Context, r request) ([][2]string, error) {
 	return found, nil
 }
 
+// Without a limit, the soak would take a journal for a leak of the library.
+const linesMax = 1000
+
 // journal collects what the library reports. It is a handler for log/slog.
 type journal struct {
 	mu    sync.Mutex
@@ -173,6 +176,9 @@ type journal struct {
 func (j *journal) add(line string) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
+	if len(j.lines) == linesMax {
+		j.lines = j.lines[1:]
+	}
 	j.lines = append(j.lines, line)
 }
 

@@ -1,5 +1,6 @@
 //! Collects what the library reports to `tracing`.
 
+use std::collections::VecDeque;
 use std::fmt::Debug;
 
 use parking_lot::Mutex;
@@ -9,12 +10,23 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-pub static LOGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
-pub static CALLS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+/// Without a limit, the soak would take these lines for a leak of the library.
+const LINES_MAX: usize = 1000;
+
+pub static LOGS: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
+pub static CALLS: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
 pub fn install() {
     let only_the_library = Targets::new().with_target("rushkv_client", LevelFilter::TRACE);
     tracing_subscriber::registry().with(Journal).with(only_the_library).init();
+}
+
+fn add(lines: &Mutex<VecDeque<String>>, line: String) {
+    let mut lines = lines.lock();
+    if lines.len() == LINES_MAX {
+        lines.pop_front();
+    }
+    lines.push_back(line);
 }
 
 struct Journal;
@@ -23,7 +35,7 @@ impl<S: Subscriber> Layer<S> for Journal {
     fn on_new_span(&self, span: &span::Attributes<'_>, _: &span::Id, _: Context<'_, S>) {
         span.record(&mut |field: &Field, value: &dyn Debug| {
             if field.name() == "otel.name" {
-                CALLS.lock().push(format!("{value:?}").trim_matches('"').into());
+                add(&CALLS, format!("{value:?}").trim_matches('"').into());
             }
         });
     }
@@ -31,6 +43,6 @@ impl<S: Subscriber> Layer<S> for Journal {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut values = Vec::new();
         event.record(&mut |_: &Field, value: &dyn Debug| values.push(format!("{value:?}")));
-        LOGS.lock().push(values.join(" "));
+        add(&LOGS, values.join(" "));
     }
 }
