@@ -35,6 +35,8 @@ var (
 	ErrWatchReset = errors.New("watch reset")
 	// ErrSnapshotExpired means that a snapshot has ended. Open a new one, and read everything again.
 	ErrSnapshotExpired = errors.New("snapshot expired")
+	// ErrClusterChanged means that the client uses another cluster than the one of [WithClusterID].
+	ErrClusterChanged = transport.ErrClusterChanged
 	// ErrClosed means that the client, the watch or the live map was closed.
 	ErrClosed = transport.ErrClosed
 )
@@ -107,9 +109,9 @@ func publicError(failure *transport.Error) error {
 	}
 	if failure.MayHaveHappened {
 		err.kind = ErrOutcomeUnknown
-	} else if failure.Cause == ErrClosed {
+	} else if isFinal(failure.Cause) {
 		// Callers may retry ErrUnavailable for ever.
-		err.kind = ErrClosed
+		err.kind = failure.Cause
 	}
 	return err
 }
@@ -124,5 +126,10 @@ func reasonOf(err error) string {
 
 // isTemporary reports whether a call that is harmless to repeat may succeed later.
 func isTemporary(err error) bool {
-	return transport.IsTemporary(reasonOf(err)) && !errors.Is(err, ErrClosed)
+	return transport.IsTemporary(reasonOf(err)) && !isFinal(err)
+}
+
+// isFinal reports whether each further call with the same client and context would fail, too.
+func isFinal(err error) bool {
+	return errors.Is(err, ErrClosed) || errors.Is(err, ErrClusterChanged)
 }

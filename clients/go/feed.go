@@ -94,7 +94,7 @@ func (f *feed) run() {
 		case err == nil:
 			pauses.Reset()
 		case f.ctx.Err() != nil:
-		case errors.Is(err, ErrAccessDenied) || errors.Is(err, ErrInvalidArgument) || errors.Is(err, ErrClosed):
+		case errors.Is(err, ErrAccessDenied) || errors.Is(err, ErrInvalidArgument) || isFinal(err):
 			f.cancel(err)
 		default:
 			f.closeStream()

@@ -4,8 +4,8 @@ import "context"
 
 // Call is the argument of [Config.OnCall].
 type Call struct {
-	// Operation is get, get_many, put, delete, touch, persist, add, batch, scan, txn, transact, snapshot, watch, live_map, lock
-	// or register. A scan makes one call for each wait for records.
+	// Operation is get, get_many, put, delete, touch, persist, add, batch, scan, txn, transact, snapshot, watch, live_map, lock,
+	// register or cluster_id. A scan makes one call for each wait for records.
 	Operation string
 	// Key is empty if the call has none, or several.
 	Key string

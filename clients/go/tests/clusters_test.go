@@ -64,3 +64,29 @@ func TestStaleReadsNeedNoMajority(t *testing.T) {
 		return false
 	})
 }
+
+func TestAPinnedCallDoesNotReachTheNextCluster(t *testing.T) {
+	cluster, kv := startAndConnect(t, 1)
+	first := must(kv.ClusterID(t.Context()))
+	pinned := rushkv.WithClusterID(t.Context(), first)
+	must(kv.Put(pinned, "old", ""))
+	watcher := must(kv.Watch(pinned, rushkv.Keys{}, rushkv.WithChangesOnly()))
+
+	node := cluster.Nodes[0]
+	node.Kill()
+	wantError(t, errors.Join(node.Wipe(), node.Start(), node.AwaitReady()), nil)
+
+	wantError(t, errOf(kv.Get(pinned, "old")), rushkv.ErrClusterChanged)
+	wantError(t, errOf(kv.Put(pinned, "new", "")), rushkv.ErrClusterChanged)
+	wantError(t, errOf(kv.GetMany(pinned, "old")), rushkv.ErrClusterChanged)
+	wantError(t, errOf(watcher.Next(t.Context())), rushkv.ErrClusterChanged)
+	for _, err := range kv.Scan(pinned, rushkv.Keys{}) {
+		wantError(t, err, rushkv.ErrClusterChanged)
+	}
+
+	second := must(kv.ClusterID(t.Context()))
+	if second == first {
+		t.Fatalf("the new cluster has the old id %s", first)
+	}
+	wantError(t, errOf(kv.Get(rushkv.WithClusterID(t.Context(), second), "new")), rushkv.ErrNotFound)
+}

@@ -93,7 +93,7 @@ func (c *call) awaitCluster() (*cluster, *Error) {
 			return nil, c.giveUp(cause)
 		}
 		if own := c.pool.cluster.Load(); own != nil {
-			return own, nil
+			return own, checkPin(c.ctx, own)
 		}
 		if s := c.pool.discover(); c.wait(s.done, c.deadline) && s.err != nil {
 			if !IsTemporary(s.err.Reason) {
