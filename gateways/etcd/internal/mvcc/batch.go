@@ -1,0 +1,184 @@
+package mvcc
+
+import (
+	"errors"
+	"maps"
+	"slices"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
+)
+
+// A batch has to fit into one transaction of RushKV, with room for the head and a ticket.
+const (
+	maxWrites     = 1020
+	maxWriteBytes = 3<<20 - 64<<10
+	// maxRemovedBytes exists because RushKV counts a deleted record as read, and a transaction can read 16 MiB with all keys.
+	maxRemovedBytes = 12 << 20
+	// writeOverhead allows for the prefix of the namespace, and the fields of a message.
+	writeOverhead = 128
+)
+
+var (
+	// ErrFull means that a request has to wait for the next batch.
+	ErrFull = errors.New("the batch is full")
+
+	errTxnTooLarge = status.Error(codes.InvalidArgument,
+		"rushkv-etcd: the transaction changes too much; the limit is about 250 keys and 3 MiB; delete a large range outside of a transaction")
+)
+
+// Write sets or deletes a record.
+type Write struct {
+	Record
+	IsDelete bool
+}
+
+func (w Write) bytes() int {
+	return writeOverhead + len(w.Key) + len(w.Value)
+}
+
+// Batch evaluates requests one after the other. Their results are only valid if its writes and its head are committed together, and
+// if the head has not changed since the snapshot.
+type Batch struct {
+	*View
+	quotaBytes   int64
+	isDirty      bool
+	pendingBytes int
+	removedBytes int
+	// undo contains what the running request has replaced in pending, or nil for a key that was not in it.
+	undo map[string]*Write
+}
+
+// NewBatch returns an empty batch. Its store must fail each read that finds another head than the snapshot.
+func NewBatch(store Store, snapshot Snapshot, quotaBytes int64) *Batch {
+	view := NewView(store, snapshot, nil, nil)
+	view.pending = map[string]Write{}
+	return &Batch{View: view, quotaBytes: quotaBytes, undo: map[string]*Write{}}
+}
+
+// Head returns the head after all requests so far.
+func (b *Batch) Head() layout.Head {
+	return b.head
+}
+
+// IsDirty reports whether there is anything to commit.
+func (b *Batch) IsDirty() bool {
+	return b.isDirty
+}
+
+// Writes returns the changed records, without the head.
+func (b *Batch) Writes() []Write {
+	return slices.Collect(maps.Values(b.pending))
+}
+
+// Apply evaluates one request, which calls one of the methods that write. If it fails, it leaves no trace. While the head has a deletion,
+// no request can run, and [Batch.ContinueDeletion] has to be called instead.
+func (b *Batch) Apply(reserve func(bytes int) error, request func(*Batch) error) error {
+	if b.head.Deletion != nil {
+		return ErrFull
+	}
+	return b.atomically(reserve, request)
+}
+
+func (b *Batch) atomically(reserve func(bytes int) error, request func(*Batch) error) error {
+	headBefore := b.head
+	pendingBefore := b.pendingBytes
+	removedBefore := b.removedBytes
+	b.reserve = reserve
+	defer func() {
+		b.changes = 0
+		clear(b.undo)
+	}()
+
+	err := request(b)
+	if err == nil && (len(b.pending) > maxWrites || b.pendingBytes > maxWriteBytes || b.removedBytes > maxRemovedBytes) {
+		err = ErrFull
+	}
+	if err == nil {
+		if b.head.Deletion == nil {
+			b.head.Revision = b.Revision()
+		}
+		b.isDirty = b.isDirty || len(b.undo) > 0 || b.head != headBefore
+		return nil
+	}
+
+	b.head = headBefore
+	b.pendingBytes = pendingBefore
+	b.removedBytes = removedBefore
+	for key, before := range b.undo {
+		if before == nil {
+			delete(b.pending, key)
+		} else {
+			b.pending[key] = *before
+		}
+	}
+	if err == ErrFull && !b.isDirty {
+		return errTxnTooLarge
+	}
+	return err
+}
+
+func (b *Batch) write(write Write) {
+	var before *Write
+	if replaced, isPending := b.pending[write.Key]; isPending {
+		before = &replaced
+		b.pendingBytes -= replaced.bytes()
+	}
+	if _, isSaved := b.undo[write.Key]; !isSaved {
+		b.undo[write.Key] = before
+	}
+	b.pending[write.Key] = write
+	b.pendingBytes += write.bytes()
+}
+
+// insert adds a counted record that does not exist.
+func (b *Batch) insert(key string, value []byte) {
+	b.write(Write{Record: Record{Key: key, Value: value}})
+	b.head.Bytes += int64(len(key) + len(value))
+}
+
+// remove deletes a counted record that exists.
+func (b *Batch) remove(key string, valueBytes int) {
+	b.write(Write{Record: Record{Key: key}, IsDelete: true})
+	b.head.Bytes -= int64(len(key) + valueBytes)
+	b.removedBytes += valueBytes
+}
+
+// checkQuota lets the last request exceed the quota. So requests are refused exactly while the alarm is listed.
+func (b *Batch) checkQuota() error {
+	if b.head.Bytes >= b.quotaBytes {
+		return rpctypes.ErrGRPCNoSpace
+	}
+	return nil
+}
+
+// change gives a key its next entry, which is a tombstone if that is the zero value. old must have the newest entry.
+func (b *Batch) change(old item, entry layout.Entry, value []byte) {
+	entry.Position = layout.Position{Revision: b.head.Revision + 1, Index: b.changes}
+	b.changes++
+
+	if old.Entry != (layout.Entry{}) {
+		b.remove(layout.EntryKey(old.key), len(old.Encode()))
+	}
+	b.insert(layout.EntryKey(old.key), entry.Encode())
+	for _, part := range layout.Parts(old.key, entry) {
+		b.insert(part.Key, value[:part.Bytes])
+		value = value[part.Bytes:]
+	}
+
+	change := layout.Change{Key: old.key, Entry: entry}
+	if old.Exists() {
+		change.Replaced = old.Entry
+	}
+	b.insert(layout.LogKey(entry.Position), change.Encode())
+
+	if old.Lease != entry.Lease && old.Lease != 0 {
+		b.remove(layout.AttachmentKey(old.Lease, old.key), 0)
+	}
+	if old.Lease != entry.Lease && entry.Lease != 0 {
+		b.insert(layout.AttachmentKey(entry.Lease, old.key), nil)
+	}
+}

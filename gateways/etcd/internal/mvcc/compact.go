@@ -1,0 +1,152 @@
+package mvcc
+
+import (
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
+)
+
+// An empty batch can always sweep this many changes, whose replaced values have this size.
+const (
+	sweepChanges = 200
+	sweepBytes   = maxRemovedBytes - 1<<20
+)
+
+// Compact makes the revisions below one unreadable. [Batch.Sweep] frees their space.
+func (b *Batch) Compact(revision int64) (*pb.CompactionResponse, error) {
+	if revision == b.head.Compacted {
+		return nil, rpctypes.ErrGRPCCompacted
+	}
+	if err := b.checkRevision(revision); err != nil {
+		return nil, err
+	}
+	b.head.Compacted = revision
+	return &pb.CompactionResponse{Header: b.header()}, nil
+}
+
+// Sweep takes one step to remove what a compaction at this revision has made unreadable.
+func (b *Batch) Sweep(revision int64) (isDone bool, err error) {
+	revision = min(revision, b.head.Compacted)
+	switch {
+	case b.head.Swept.Compare(layout.StartOf(revision)) < 0:
+		return false, b.sweepLog(layout.StartOf(revision))
+	case b.head.Freed.Compare(layout.StartOf(revision+1)) < 0:
+		return false, b.freeReplaced(layout.StartOf(revision + 1))
+	}
+	return true, nil
+}
+
+// IsSwept reports whether [Batch.Sweep] has nothing to do.
+func IsSwept(head layout.Head) bool {
+	return head.Freed.Revision > head.Compacted
+}
+
+func (b *Batch) nextChanges(from, end layout.Position) ([]layout.Change, layout.Position, error) {
+	var records []Record
+	err := b.scan(b.Revision(), Query{Start: layout.LogKey(from), End: layout.LogKey(end), Limit: sweepChanges}, func(page []Record) error {
+		records = append(records, page...)
+		if len(records) >= sweepChanges {
+			return errStop
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, from, err
+	}
+	changes, next, err := decodeLog(records, sweepChanges, end)
+	bytes := 0
+	for at, change := range changes {
+		bytes += change.Replaced.ValueBytes
+		if bytes > sweepBytes {
+			return changes[:at], change.Position, nil
+		}
+	}
+	return changes, next, err
+}
+
+// sweepLog removes changes with their tombstones, and the values that they have replaced.
+func (b *Batch) sweepLog(end layout.Position) error {
+	changes, next, err := b.nextChanges(b.head.Swept, end)
+	if err != nil {
+		return err
+	}
+	var deleted []string
+	for _, change := range changes {
+		if !change.Exists() {
+			deleted = append(deleted, layout.EntryKey(change.Key))
+		}
+	}
+	if err := b.prefetch(b.Revision(), deleted...); err != nil {
+		return err
+	}
+	for _, change := range changes {
+		if err := b.sweep(change); err != nil {
+			return err
+		}
+	}
+	b.head.Swept = next
+	if b.head.Freed.Compare(next) < 0 {
+		b.head.Freed = next
+	}
+	return nil
+}
+
+func (b *Batch) sweep(change layout.Change) error {
+	b.remove(layout.LogKey(change.Position), len(change.Encode()))
+	wasFreed := change.Compare(b.head.Freed) < 0 && replacesEarlierRevision(change)
+	if change.Replaced.Exists() && !wasFreed {
+		b.removeValue(change.Key, change.Replaced)
+	}
+	if change.Exists() {
+		return nil
+	}
+	b.removeValue(change.Key, change.Entry)
+	newest, err := b.newest(b.Revision(), change.Key)
+	if err == nil && newest.Entry == change.Entry {
+		b.remove(layout.EntryKey(change.Key), len(change.Entry.Encode()))
+	}
+	return err
+}
+
+// freeReplaced is for the changes of the compacted revision, which stay. Without it, a full namespace could not free its last deletion:
+// that would need a later revision, and puts are refused.
+func (b *Batch) freeReplaced(end layout.Position) error {
+	changes, next, err := b.nextChanges(b.head.Freed, end)
+	if err != nil {
+		return err
+	}
+	for _, change := range changes {
+		if replacesEarlierRevision(change) {
+			b.removeValue(change.Key, change.Replaced)
+		}
+	}
+	b.head.Freed = next
+	return nil
+}
+
+// replacesEarlierRevision is false for a value of the same transaction, which an event still needs.
+func replacesEarlierRevision(change layout.Change) bool {
+	return change.Replaced.Exists() && change.Replaced.Revision < change.Revision
+}
+
+func (b *Batch) removeValue(key string, entry layout.Entry) {
+	for _, part := range layout.Parts(key, entry) {
+		b.remove(part.Key, part.Bytes)
+	}
+}
+
+// Jump continues with revisions that were never used, after the records may have returned to an earlier state. A namespace uses less
+// than one revision per microsecond, so the clock is ahead of all. Each earlier watch and read gets "compacted", and starts again.
+func (b *Batch) Jump(clusterID string, now time.Time) error {
+	return b.Apply(nil, func(b *Batch) error {
+		revision := max(b.head.Revision+1, now.UnixMicro())
+		b.head.Revision = revision
+		b.head.Compacted = revision
+		b.head.Epoch = revision
+		b.head.ClusterID = clusterID
+		return nil
+	})
+}

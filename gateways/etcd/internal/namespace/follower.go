@@ -1,0 +1,93 @@
+package namespace
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"sync"
+
+	rushkv "github.com/rushkv/rushkv/clients/go"
+
+	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
+)
+
+// follower knows the newest head that this gateway has seen, and whether it can reach the cluster.
+type follower struct {
+	mu   sync.RWMutex
+	head layout.Head
+	// changed is closed and replaced with the head.
+	changed chan struct{}
+	// contact ends with an outage, and is replaced after it.
+	contact     context.Context
+	loseContact context.CancelCauseFunc
+}
+
+func newFollower(ctx context.Context, head layout.Head) *follower {
+	f := &follower{head: head, changed: make(chan struct{})}
+	f.contact, f.loseContact = context.WithCancelCause(ctx)
+	return f
+}
+
+func (f *follower) observe(head layout.Head) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if head.Version > f.head.Version {
+		f.head = head
+		close(f.changed)
+		f.changed = make(chan struct{})
+	}
+}
+
+// Head returns the newest head that this gateway has seen, and a channel that is closed when it sees a later one.
+func (n *Namespace) Head() (layout.Head, <-chan struct{}) {
+	n.follower.mu.RLock()
+	defer n.follower.mu.RUnlock()
+	return n.follower.head, n.follower.changed
+}
+
+// Contact returns a context that ends when the gateway has been unable to read the head for several seconds. The cause says why.
+func (n *Namespace) Contact() context.Context {
+	n.follower.mu.RLock()
+	defer n.follower.mu.RUnlock()
+	return n.follower.contact
+}
+
+// pollHead notices outages and restores, also while there are no requests.
+func (n *Namespace) pollHead() error {
+	_, err := n.Refresh(n.ctx)
+	f := n.follower
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	switch hadContact := f.contact.Err() == nil; {
+	case n.ctx.Err() != nil:
+	case err != nil && hadContact:
+		slog.Error("can't read the namespace", "error", err)
+		f.loseContact(err)
+	case err == nil && !hadContact:
+		slog.Info("can read the namespace again")
+		f.contact, f.loseContact = context.WithCancelCause(n.ctx)
+	}
+	return nil
+}
+
+// watchHead makes the commits of other gateways known without delay. An event is only a reason to read the head, so a missed one loses nothing.
+func (n *Namespace) watchHead() error {
+	watcher, err := n.records.client.Watch(n.ctx, rushkv.Key(n.records.prefix+layout.HeadKey), rushkv.WithKeysOnly())
+	if err != nil {
+		return err
+	}
+	defer watcher.Close()
+	for event, err := range watcher.Events() {
+		if errors.Is(err, rushkv.ErrWatchReset) {
+			continue
+		} else if err != nil {
+			return err
+		}
+		if head, _ := n.Head(); event.Version > head.Version {
+			if _, err := n.Refresh(n.ctx); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}

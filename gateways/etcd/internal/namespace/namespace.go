@@ -1,0 +1,148 @@
+// Package namespace runs the requests of package mvcc on RushKV.
+//
+// A [Namespace] has the caches and the background tasks for one history of revisions. It ends when that history does, as after a restore.
+// A [Supervisor] then opens the next one. Correctness depends on no state in this package, so any number of gateways can serve
+// the same records.
+package namespace
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"sync"
+	"time"
+
+	rushkv "github.com/rushkv/rushkv/clients/go"
+
+	"github.com/rushkv/rushkv/gateways/etcd/internal/budget"
+	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
+	"github.com/rushkv/rushkv/gateways/etcd/internal/mvcc"
+)
+
+// retryPause is the time between two runs of a background task.
+const retryPause = time.Second
+
+var errJumped = errors.New("the namespace was restored")
+
+// Config contains the settings of a namespace.
+type Config struct {
+	Name       string
+	QuotaBytes int64
+	Compaction Compaction
+	// Member is how this gateway appears in the list of members.
+	Member Member
+	Budget budget.Budget
+	// OnConflict runs whenever a batch has to be evaluated again.
+	OnConflict func()
+}
+
+// Namespace is one etcd. Any number of goroutines can use it.
+type Namespace struct {
+	config    Config
+	records   records
+	clusterID string
+	epoch     int64
+
+	// ctx is pinned to the cluster. Its cause says why the namespace has ended.
+	ctx   context.Context
+	end   context.CancelCauseFunc
+	tasks sync.WaitGroup
+
+	follower *follower
+	reads    *batcher[mvcc.Query, pointResult]
+	values   *values
+	counts   counts
+	log      *logCache
+	writer   *writer
+}
+
+func open(ctx context.Context, client *rushkv.Client, config Config, mayCreate bool) (*Namespace, error) {
+	clusterID, err := client.ClusterID(ctx)
+	if err != nil {
+		return nil, err
+	}
+	ctx = rushkv.WithClusterID(ctx, clusterID)
+	records := records{client, layout.Prefix(config.Name)}
+	head, err := prepare(ctx, records, clusterID, mayCreate)
+	if err != nil {
+		return nil, err
+	}
+
+	n := &Namespace{config: config, records: records, clusterID: clusterID, epoch: head.Epoch}
+	n.ctx, n.end = context.WithCancelCause(ctx)
+	n.follower = newFollower(n.ctx, head)
+	n.reads = newBatcher(n.ctx, mvcc.MaxReadRecords, n.readPoints)
+	n.values = newValues(n.ctx, records)
+	n.counts = newCounts()
+	n.log = newLogCache()
+	n.writer = newWriter(n)
+
+	n.tasks.Go(n.reads.run)
+	n.tasks.Go(n.values.fetches.run)
+	n.tasks.Go(n.writer.run)
+	n.tasks.Go(n.compactAutomatically)
+	n.repeat("watching the head", n.watchHead)
+	n.repeat("reading the head", n.pollHead)
+	n.repeat("finishing a deletion", n.finishAbandonedDeletion)
+	n.repeat("revoking expired leases", n.expireLeases)
+	n.repeat("freeing compacted revisions", n.sweepLater)
+	n.repeat("announcing the gateway", n.announce)
+	return n, nil
+}
+
+// repeat runs a task again and again, with a pause, until the namespace ends.
+func (n *Namespace) repeat(activity string, task func() error) {
+	n.tasks.Go(func() {
+		hasFailed := false
+		for n.ctx.Err() == nil {
+			err := task()
+			// An outage is reported once, for all tasks.
+			if err != nil && !hasFailed && n.ctx.Err() == nil && !errors.Is(err, rushkv.ErrUnavailable) {
+				slog.Warn(activity+" has failed; retrying", "error", err)
+			}
+			hasFailed = err != nil
+			sleep(n.ctx, retryPause)
+		}
+	})
+}
+
+// sleep returns false if the context ends first.
+func sleep(ctx context.Context, duration time.Duration) bool {
+	select {
+	case <-time.After(duration):
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// read is the only way to the head. It ends the namespace if that belongs to another history.
+func (n *Namespace) read(queries ...mvcc.Query) (reading, error) {
+	found, err := n.records.read(n.ctx, queries...)
+	switch {
+	case errors.Is(err, rushkv.ErrClusterChanged):
+	case err == errNoHead:
+		err = errVanished
+	case err != nil:
+		return reading{}, err
+	case found.version != found.Head.Version:
+		err = errForeignHead
+	case found.Head.ClusterID != n.clusterID || found.Head.Epoch != n.epoch:
+		err = errJumped
+	default:
+		n.follower.observe(found.Head)
+		return found, nil
+	}
+	n.end(err)
+	return reading{}, err
+}
+
+// Context ends with the namespace. Streams have to end with it.
+func (n *Namespace) Context() context.Context {
+	return n.ctx
+}
+
+// IsFull reports whether a head has reached the quota.
+func (n *Namespace) IsFull(head layout.Head) bool {
+	return head.Bytes >= n.config.QuotaBytes
+}

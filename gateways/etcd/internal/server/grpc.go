@@ -1,0 +1,127 @@
+package server
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+)
+
+const (
+	// maxCalls includes streams.
+	maxCalls = 16_384
+	// maxMessageBytes is etcd's, so a request that is a little too large gets etcd's error.
+	maxMessageBytes = 2 << 20
+	// freeBytes is the memory that a call can use whatever the others do.
+	freeBytes = 64 << 10
+)
+
+func (g *gateway) newGRPCServer(self *grpc.ClientConn) *grpc.Server {
+	rpc := grpc.NewServer(
+		grpc.MaxRecvMsgSize(maxMessageBytes),
+		grpc.MaxConcurrentStreams(maxCalls),
+		grpc.ConnectionTimeout(handshakeTimeout),
+		grpc.KeepaliveParams(keepalive.ServerParameters{Time: time.Minute}),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),
+		// A new goroutine for each call would have to grow its stack each time.
+		grpc.NumStreamWorkers(256),
+		grpc.UnaryInterceptor(g.interceptCall),
+		grpc.StreamInterceptor(g.interceptStream),
+		grpc.UnknownServiceHandler(refuse),
+	)
+	pb.RegisterKVServer(rpc, kvService{gateway: g})
+	pb.RegisterWatchServer(rpc, watchService{gateway: g})
+	pb.RegisterLeaseServer(rpc, leaseService{gateway: g})
+	rpc.RegisterService(only(pb.Maintenance_ServiceDesc, "Status", "Alarm"), maintenanceService{gateway: g})
+	rpc.RegisterService(only(pb.Cluster_ServiceDesc, "MemberList"), clusterService{gateway: g})
+
+	client := clientv3.NewCtxClient(g.stopping)
+	client.KV = clientv3.NewKVFromKVClient(pb.NewKVClient(self), nil)
+	client.Watcher = clientv3.NewWatchFromWatchClient(pb.NewWatchClient(self), client)
+	client.Lease = clientv3.NewLeaseFromLeaseClient(pb.NewLeaseClient(self), client, time.Second)
+	v3lockpb.RegisterLockServer(rpc, v3lock.NewLockServer(client))
+	v3electionpb.RegisterElectionServer(rpc, v3election.NewElectionServer(client))
+	return rpc
+}
+
+// only leaves the other methods of a service to refuse.
+func only(service grpc.ServiceDesc, methods ...string) *grpc.ServiceDesc {
+	service.Streams = nil
+	service.Methods = slices.DeleteFunc(slices.Clone(service.Methods), func(method grpc.MethodDesc) bool {
+		return !slices.Contains(methods, method.MethodName)
+	})
+	return &service
+}
+
+func refuse(_ any, stream grpc.ServerStream) error {
+	method, _ := grpc.MethodFromServerStream(stream)
+	const hint = "use rushkvctl for backups, nodes and users; defragmentation is not needed"
+	return status.Errorf(codes.Unimplemented, "rushkv-etcd: %.100s is not supported; %s", method, hint)
+}
+
+func (g *gateway) interceptCall(ctx context.Context, request any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+	var response any
+	err := g.admit(info.FullMethod, func() error {
+		meter := g.config.Budget.Meter(freeBytes)
+		defer meter.Release()
+		if message, ok := request.(proto.Message); ok {
+			if err := meter.Reserve(proto.Size(message)); err != nil {
+				return err
+			}
+		}
+		var err error
+		response, err = handle(ctx, request)
+		return err
+	})
+	if withHeader, ok := response.(interface{ GetHeader() *pb.ResponseHeader }); ok && err == nil {
+		g.identify(withHeader.GetHeader())
+	}
+	return response, err
+}
+
+func (g *gateway) interceptStream(service any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+	method := info.FullMethod
+	// Clients must not choose the labels of a metric.
+	if service == nil {
+		method = "unknown"
+	}
+	return g.admit(method, func() error { return handle(service, stream) })
+}
+
+// admit runs a call, unless there are too many.
+func (g *gateway) admit(method string, call func() error) error {
+	started := time.Now()
+	err := rpctypes.ErrGRPCRequestTooManyRequests
+	select {
+	case g.calls <- struct{}{}:
+		err = call()
+		<-g.calls
+	default:
+	}
+	g.metrics.observe(method, status.Code(err), time.Since(started))
+	return err
+}
+
+// identify completes a header, which may be nil.
+func (g *gateway) identify(header *pb.ResponseHeader) {
+	if header != nil {
+		header.ClusterId = g.config.ClusterID
+		header.MemberId = g.config.MemberID
+		header.RaftTerm = raftTerm
+	}
+}
+
+// raftTerm is constant, because clients such as Patroni reject a term that falls.
+const raftTerm = 1

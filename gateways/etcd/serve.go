@@ -1,0 +1,113 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"hash/fnv"
+	"log/slog"
+	"net"
+	"strings"
+	"sync"
+
+	"github.com/coreos/go-systemd/v22/daemon"
+	"go.etcd.io/etcd/client/pkg/v3/transport"
+
+	rushkv "github.com/rushkv/rushkv/clients/go"
+
+	"github.com/rushkv/rushkv/gateways/etcd/internal/budget"
+	"github.com/rushkv/rushkv/gateways/etcd/internal/config"
+	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
+	"github.com/rushkv/rushkv/gateways/etcd/internal/namespace"
+	"github.com/rushkv/rushkv/gateways/etcd/internal/server"
+)
+
+func serve(ctx context.Context, settings *config.Config, client *rushkv.Client) error {
+	clients, clientURLs, err := listen(settings, settings.ListenClientURLs)
+	if err != nil {
+		return err
+	}
+	metricsListeners, _, err := listen(settings, settings.ListenMetricsURLs)
+	if err != nil {
+		return err
+	}
+	member := namespace.Member{Name: settings.Name, URLs: settings.AdvertiseClientURLs}
+	if len(member.URLs) == 0 {
+		member.URLs = clientURLs
+	}
+	member.ID = idOf(member.Name, member.URLs)
+	keptTime, keptRevisions, err := settings.Retention()
+	if err != nil {
+		return err
+	}
+	memory := budget.New()
+	metrics := server.NewMetrics(settings.Namespace)
+
+	// The namespace outlasts the signal, so that the running calls can finish.
+	namespaceCtx, closeNamespace := context.WithCancel(context.Background())
+	var tasks sync.WaitGroup
+	defer tasks.Wait()
+	defer closeNamespace()
+	supervisor := namespace.NewSupervisor(namespaceCtx, client, namespace.Config{
+		Name:       settings.Namespace,
+		QuotaBytes: settings.QuotaBytes,
+		Compaction: namespace.Compaction{Time: keptTime, Revisions: keptRevisions},
+		Member:     member,
+		Budget:     memory,
+		OnConflict: metrics.Conflicts.Inc,
+	})
+	if _, err := supervisor.Current(); errors.Is(err, rushkv.ErrAccessDenied) {
+		return fmt.Errorf("%w; the gateway needs a user with --allow 'read,write %s*'", err, layout.Prefix(settings.Namespace))
+	}
+	tasks.Go(func() { supervisor.Run(namespaceCtx) })
+
+	slog.Info("listening for clients", "urls", clientURLs)
+	// Without systemd, there is nobody to notify.
+	_, _ = daemon.SdNotify(false, daemon.SdNotifyReady)
+	return server.Serve(ctx, server.Config{
+		Clients:          clients,
+		Metrics:          metricsListeners,
+		ClusterID:        idOf(settings.Namespace),
+		MemberID:         member.ID,
+		QuotaBytes:       settings.QuotaBytes,
+		ProgressInterval: settings.ProgressInterval,
+		Budget:           memory,
+	}, supervisor, metrics)
+}
+
+// listen also returns the URLs with their real ports, which differ from a port of 0.
+func listen(settings *config.Config, urls []string) (listeners []server.Listener, bound []string, err error) {
+	for _, text := range urls {
+		address, err := config.ParseURL(text)
+		if err != nil {
+			return nil, nil, err
+		}
+		listener := server.Listener{IsLoopback: config.IsLoopback(address.Hostname())}
+		if address.Scheme == "https" {
+			// This reads the certificate and the key again for each connection, so they can be replaced.
+			files := transport.TLSInfo{CertFile: settings.CertFile, KeyFile: settings.KeyFile, TrustedCAFile: settings.TrustedCAFile}
+			if listener.TLS, err = files.ServerConfig(); err != nil {
+				return nil, nil, invalidError{fmt.Errorf("can't use cert-file, key-file or trusted-ca-file: %w", err)}
+			}
+		}
+		host := address.Hostname()
+		// This name needs no certificates, so DNS must not decide where it leads.
+		if strings.EqualFold(host, "localhost") {
+			host = "127.0.0.1"
+		}
+		if listener.Listener, err = net.Listen("tcp", net.JoinHostPort(host, address.Port())); err != nil {
+			return nil, nil, err
+		}
+		_, port, _ := net.SplitHostPort(listener.Addr().String())
+		listeners = append(listeners, listener)
+		bound = append(bound, address.Scheme+"://"+net.JoinHostPort(address.Hostname(), port))
+	}
+	return listeners, bound, nil
+}
+
+// idOf is the same at each start, and after a restore.
+func idOf(parts ...any) uint64 {
+	hash := fnv.New64a()
+	fmt.Fprintln(hash, parts...)
+	return hash.Sum64()
+}
