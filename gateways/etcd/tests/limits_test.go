@@ -1,0 +1,96 @@
+package tests
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/rushkv/rushkv/gateways/etcd/tests/rig"
+)
+
+func TestTheLargestValueWorks(t *testing.T) {
+	s := start(t)
+	key := strings.Repeat("k", 2000)
+	value := strings.Repeat("0123456789ab", 128<<10)
+	first := s.put(key, value)
+	s.put(key, value[1:])
+
+	// This one has nothing in its cache.
+	other := rig.Gateway(t, s.node).Client()
+	require.True(t, string(rig.Must(other.Get(s.ctx, key, clientv3.WithRev(first))).Kvs[0].Value) == value)
+	event := next(t, other.Watch(s.ctx, key, clientv3.WithRev(first+1), clientv3.WithPrevKV())).Events[0]
+	require.True(t, string(event.Kv.Value) == value[1:] && string(event.PrevKv.Value) == value)
+}
+
+// Together, these values exceed what one transaction of RushKV can read or delete.
+func TestManyLargeValuesAreSearchedAndSwept(t *testing.T) {
+	s := start(t)
+	const count = 32
+	var revision int64
+	for number := range count {
+		revision = s.put(fmt.Sprint("k", number), strings.Repeat("v", 1<<20))
+	}
+	deleted := rig.Must(s.etcd.Delete(s.ctx, "k", clientv3.WithPrefix())).Header.Revision
+	require.Len(t, rig.Must(s.etcd.Get(s.ctx, "k", clientv3.WithPrefix(), clientv3.WithRev(revision))).Kvs, count)
+	rig.Must(s.etcd.Compact(s.ctx, deleted, clientv3.WithCompactPhysical()))
+	require.Less(t, s.head().Bytes, int64(10_000))
+}
+
+func TestARequestBeyondALimitHasNoEffect(t *testing.T) {
+	s := start(t)
+	s.fill(400)
+	before := s.head()
+
+	require.ErrorIs(t, errOf(s.etcd.Put(s.ctx, "k", strings.Repeat("v", 1600<<10))), rpctypes.ErrRequestTooLarge)
+	require.ErrorContains(t, errOf(s.etcd.Put(s.ctx, strings.Repeat("k", 2001), "")), "the key is 2001 bytes; the limit is 2000")
+	tooMany := s.etcd.Txn(s.ctx).Then(clientv3.OpPut("k", ""), clientv3.OpDelete("many/", clientv3.WithPrefix()))
+	require.ErrorContains(t, errOf(tooMany.Commit()), "outside of a transaction")
+	require.ErrorContains(t, errOf(s.etcd.Defragment(s.ctx, s.gateway.Address)), "Defragment is not supported")
+	require.ErrorContains(t, errOf(s.etcd.MemberRemove(s.ctx, 1)), "MemberRemove is not supported")
+	require.ErrorContains(t, errOf(s.etcd.AuthEnable(s.ctx)), "AuthEnable is not supported")
+	require.Equal(t, before, s.head())
+}
+
+func TestAFullNamespaceCanFreeItsSpace(t *testing.T) {
+	s := start(t, "--quota-backend-bytes=100000")
+	lease := rig.Must(s.etcd.Grant(s.ctx, 600)).ID
+	s.put("leased", "", clientv3.WithLease(lease))
+	s.put("large", strings.Repeat("v", 100_000))
+
+	require.ErrorIs(t, errOf(s.etcd.Put(s.ctx, "k", "")), rpctypes.ErrNoSpace)
+	require.ErrorIs(t, errOf(s.etcd.Txn(s.ctx).Then(clientv3.OpPut("k", "")).Commit()), rpctypes.ErrNoSpace)
+	require.ErrorIs(t, errOf(s.etcd.Grant(s.ctx, 600)), rpctypes.ErrNoSpace)
+	require.Len(t, rig.Must(s.etcd.AlarmList(s.ctx)).Alarms, 1)
+	code, _ := s.request("GET", "/health", "")
+	require.Equal(t, http.StatusServiceUnavailable, code)
+
+	rig.Must(s.etcd.KeepAliveOnce(s.ctx, lease))
+	rig.Must(s.etcd.Txn(s.ctx).Then(clientv3.OpDelete("large")).Commit())
+	rig.Must(s.etcd.Compact(s.ctx, rig.Must(s.etcd.Revoke(s.ctx, lease)).Header.Revision))
+	rig.Await(t, "the alarm ends", func() bool { return len(rig.Must(s.etcd.AlarmList(s.ctx)).Alarms) == 0 })
+	s.put("k", "")
+}
+
+// The deletion is the last revision, so its value is only freed if the compaction need not pass that.
+func TestCompactingAtTheNewestRevisionFreesADeletedValue(t *testing.T) {
+	s := start(t, "--quota-backend-bytes=100000")
+	s.put("large", strings.Repeat("v", 100_000))
+	deleted := rig.Must(s.etcd.Delete(s.ctx, "large")).Header.Revision
+	rig.Must(s.etcd.Compact(s.ctx, deleted, clientv3.WithCompactPhysical()))
+	require.Len(t, next(t, s.etcd.Watch(s.ctx, "large", clientv3.WithRev(deleted), clientv3.WithPrevKV())).Events, 1)
+	s.put("k", "")
+}
+
+func TestAutomaticCompactionFreesOldRevisions(t *testing.T) {
+	s := start(t, "--auto-compaction-retention=1s")
+	s.put("k", strings.Repeat("v", 100_000))
+	s.put("k", "second")
+	s.put("k", "third")
+	rig.Await(t, "the first value is freed", func() bool { return s.head().Bytes < 1000 })
+	require.Equal(t, "third", string(rig.Must(s.etcd.Get(s.ctx, "k")).Kvs[0].Value))
+}

@@ -1,0 +1,98 @@
+package tests
+
+import (
+	"fmt"
+	"os"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+
+	"github.com/rushkv/rushkv/gateways/etcd/tests/rig"
+)
+
+func (s *site) openWatch(client *clientv3.Client, request *pb.WatchCreateRequest) pb.Watch_WatchClient {
+	stream := rig.Must(pb.NewWatchClient(client.ActiveConnection()).Watch(s.ctx))
+	require.NoError(s.t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: request}}))
+	require.True(s.t, rig.Must(stream.Recv()).Created)
+	return stream
+}
+
+func TestProgressWaitsForAWatcherThatIsBehind(t *testing.T) {
+	s := start(t)
+	const count = 60
+	value := strings.Repeat("v", 256<<10)
+	for range count {
+		s.put("k", value)
+	}
+	// With a small window, the gateway can't send all events before it reads the request for progress.
+	stream := s.openWatch(s.gateway.Client(grpc.WithStaticStreamWindowSize(64<<10)), &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 1})
+	require.NoError(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{}}))
+
+	events := 0
+	for response := rig.Must(stream.Recv()); response.WatchId != -1; response = rig.Must(stream.Recv()) {
+		events += len(response.Events)
+	}
+	require.Equal(t, count, events)
+}
+
+func TestAnIdleWatcherGetsProgress(t *testing.T) {
+	s := start(t, "--watch-progress-notify-interval=100ms")
+	revision := s.put("other", "")
+	response := next(t, s.etcd.Watch(s.ctx, "k", clientv3.WithProgressNotify()))
+	require.True(t, response.IsProgressNotify())
+	require.Equal(t, revision, response.Header.Revision)
+}
+
+func TestALargeRevisionComesInFragments(t *testing.T) {
+	s := start(t)
+	for number := range 6 {
+		s.put(fmt.Sprint("k", number), strings.Repeat("v", 1<<20))
+	}
+	// This client accepts messages of 4 MiB.
+	stream := s.openWatch(s.etcd, &pb.WatchCreateRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true, Fragment: true})
+	rig.Must(s.etcd.Delete(s.ctx, "k", clientv3.WithPrefix()))
+	events := 0
+	for hasMore := true; hasMore; {
+		response := rig.Must(stream.Recv())
+		events += len(response.Events)
+		hasMore = response.Fragment
+	}
+	require.Equal(t, 6, events)
+}
+
+func TestWatchersThatReadNothingTakeNoMemoryForWhatTheyMiss(t *testing.T) {
+	s := start(t)
+	slow := s.gateway.Client(grpc.WithStaticStreamWindowSize(64 << 10))
+	var streams []pb.Watch_WatchClient
+	for range 50 {
+		streams = append(streams, s.openWatch(slow, &pb.WatchCreateRequest{Key: []byte("k")}))
+	}
+	// A queue for each stream would need 2,000 MiB.
+	var last int64
+	for range 160 {
+		last = s.put("k", strings.Repeat("v", 256<<10))
+	}
+	status := rig.Must(os.ReadFile(fmt.Sprintf("/proc/%d/status", s.gateway.Pid())))
+	peakKiB := rig.Must(strconv.Atoi(string(regexp.MustCompile(`VmHWM:\s+(\d+)`).FindSubmatch(status)[1])))
+	require.Less(t, peakKiB>>10, 1000)
+
+	// After a compaction, a watcher gets events without a gap, and then learns that it has missed the others.
+	rig.Must(s.etcd.Compact(s.ctx, last, clientv3.WithCompactPhysical()))
+	for revision := int64(2); revision <= last; {
+		response := rig.Must(streams[0].Recv())
+		if response.Canceled {
+			require.Equal(t, last, response.CompactRevision)
+			break
+		}
+		for _, event := range response.Events {
+			require.Equal(t, revision, event.Kv.ModRevision)
+			revision++
+		}
+	}
+}
