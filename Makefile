@@ -23,6 +23,7 @@ LYCHEE_VERSION             := 0.23.0
 CARGO_ABOUT_VERSION        := 0.9.3
 CARGO_CYCLONEDX_VERSION    := 0.5.10
 HELM_VERSION               := 4.2.0
+NFPM_VERSION               := 2.45.0
 # From PyPI.
 ZIG_PACKAGES               := cargo-zigbuild==0.24.1 ziglang==0.15.2 maturin==1.17.2
 
@@ -53,8 +54,9 @@ BOOK_TOOLS         := $(CACHE)/tools/mdbook-$(MDBOOK_VERSION)-lychee-$(LYCHEE_VE
 CARGO_ABOUT        := $(CACHE)/tools/cargo-about-$(CARGO_ABOUT_VERSION)/bin/cargo-about
 CARGO_CYCLONEDX    := $(CACHE)/tools/cargo-cyclonedx-$(CARGO_CYCLONEDX_VERSION)/bin/cargo-cyclonedx
 HELM               := $(CACHE)/tools/helm-$(HELM_VERSION)/bin/helm
+NFPM               := $(CACHE)/tools/nfpm-$(NFPM_VERSION)/bin/nfpm
 CARGO_ZIGBUILD     := $(CACHE)/tools/$(subst ==,-,$(subst $() ,-,$(ZIG_PACKAGES)))/bin/cargo-zigbuild
-RELEASE_TOOLS      := $(CARGO_ABOUT) $(CARGO_CYCLONEDX) $(HELM) $(CARGO_ZIGBUILD)
+RELEASE_TOOLS      := $(CARGO_ABOUT) $(CARGO_CYCLONEDX) $(HELM) $(NFPM) $(CARGO_ZIGBUILD)
 ADVISORIES         := https://github.com/rustsec/advisory-db
 
 # Debian packages for packaging and the system tests. Node.js and npm are not included, because other distributions ship
@@ -68,6 +70,7 @@ DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables open
 .SUFFIXES:
 .PHONY: help run build server cli proto generate generate-go test test-slow test-all test-clients test-release test-deps torture ledger
 .PHONY: test-generated test-system simulate fuzz lint lint-python deny fmt book deb rpm stage release clean
+.PHONY: etcd etcd-packages test-etcd
 
 help: ## list all commands
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-22s %s\n", $$1, $$2 }'
@@ -91,6 +94,9 @@ server: ## build only ./rushkv
 cli: ## build only ./rushkv-cli
 	$(call BUILD,rushkv-cli)
 	@$(call place,rushkv-cli)
+
+etcd: ## build ./rushkv-etcd, the gateway for etcd's API (needs Go or micromamba)
+	clients/go/with-go go -C gateways/etcd build -o $(CURDIR)/rushkv-etcd .
 
 # Create hard links if the file system supports them, since the binaries are large.
 place = for name in $(1); do ln -f $(BUILT)/$$name ./$$name 2>/dev/null || cp -f $(BUILT)/$$name ./$$name; done
@@ -123,6 +129,9 @@ test-all: test-generated ## run the quick and the slow tests: all that need only
 
 test-clients: ## build and test the client libraries (needs Python and Go); QUICK=1 leaves out the long tests
 	@CACHE=$(CACHE) CARGO=$(CARGO) QUICK=$(QUICK) clients/test
+
+test-etcd: ## test the gateway for etcd's API on the server of make run (needs Go or micromamba)
+	@CACHE=$(CACHE) clients/go/with-go gateways/etcd/test
 
 # These tests check documented limits, so the nodes run with their real pauses. Cargo builds the tools only together with
 # a test from their package.
@@ -211,6 +220,9 @@ rpm: stage $(CARGO_GENERATE_RPM) ## build the .rpm into target/packages
 	$(CARGO_GENERATE_RPM) $(RPM_FLAGS) --payload-compress gzip --output $(PACKAGES)/
 	@ls $(PACKAGES)/*.rpm
 
+etcd-packages: $(NFPM) ## build the gateway's .deb, .rpm and tarball into target/gateways/packages (needs Go or micromamba)
+	PATH=$(dir $(NFPM)):$$PATH clients/go/with-go gateways/etcd/packaging/build target/gateways/packages $$(uname -m)
+
 release: $(RELEASE_TOOLS) ## build all files of a release into dist/, for x86-64 and Arm (needs x86-64, micromamba and make test-deps)
 	PATH=$(subst $() ,:,$(dir $(RELEASE_TOOLS))):$$PATH CARGO=$(CARGO) packaging/release/build
 
@@ -226,6 +238,9 @@ $(CARGO_ZIGBUILD):
 $(HELM):
 	micromamba create --yes --quiet --prefix $(dir $(@D)) --channel conda-forge kubernetes-helm=$(HELM_VERSION)
 
+$(NFPM):
+	GOBIN=$(@D) clients/go/with-go go install github.com/goreleaser/nfpm/v2/cmd/nfpm@v$(NFPM_VERSION)
+
 # Building this tool takes minutes, so use the program from conda-forge if possible.
 $(CARGO_DENY):
 	micromamba create --yes --quiet --prefix $(dir $(@D)) --channel conda-forge cargo-deny=$(CARGO_DENY_VERSION) \
@@ -238,4 +253,4 @@ $(BOOK_TOOLS)/bin/mdbook:
 clean: ## remove all build output, but not ./data
 	$(CARGO) clean
 	rm -rf dist
-	rm -f $(BINARIES) proto/rushkv.pb proto/rushkv.pb.part
+	rm -f $(BINARIES) rushkv-etcd proto/rushkv.pb proto/rushkv.pb.part

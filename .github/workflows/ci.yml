@@ -131,12 +131,53 @@ jobs:
         run: |
           image=ghcr.io/${GITHUB_REPOSITORY,,}
           for names in x86_64:amd64 aarch64:arm64; do
-            tar --extract --file dist/rushkv-*-linux-"${names%:*}".tar.gz --one-top-level="prebuilt/${names#*:}" \
+            tar --extract --file "dist/rushkv-${GITHUB_REF_NAME#v}-linux-${names%:*}.tar.gz" --one-top-level="prebuilt/${names#*:}" \
               --strip-components=2 --wildcards '*/bin/*'
           done
           cp dist/rushkv-*-licenses.txt THIRD-PARTY-LICENSES
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
           docker buildx build --target prebuilt --platform linux/amd64,linux/arm64 --tag "$image:${GITHUB_REF_NAME#v}" \
+            --metadata-file image.json --push .
+          echo "name=$image" >>"$GITHUB_OUTPUT"
+          echo "digest=$(jq --raw-output '."containerimage.digest"' image.json)" >>"$GITHUB_OUTPUT"
+        env:
+          GH_TOKEN: ${{ github.token }}
+      - uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
+        with:
+          subject-name: ${{ steps.push.outputs.name }}
+          subject-digest: ${{ steps.push.outputs.digest }}
+          push-to-registry: true
+          create-storage-record: false
+
+  etcd-image:
+    name: Publish the image of the gateway for etcd
+    needs: attest
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    environment: release
+    permissions:
+      contents: read
+      packages: write # pushes the image
+      id-token: write # signs the attestation
+      attestations: write # stores it
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: { persist-credentials: false }
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        with: { name: dist, path: dist }
+      - uses: docker/setup-qemu-action@96fe6ef7f33517b61c61be40b68a1882f3264fb8 # v4.2.0
+        with: { cache-image: false }
+      - uses: docker/setup-buildx-action@37fe631027851001ddb9b187196cc803df7f5f0e # v4.3.0
+        with: { cache-binary: false }
+      - id: push
+        run: |
+          image=ghcr.io/${GITHUB_REPOSITORY,,}-etcd
+          for names in x86_64:amd64 aarch64:arm64; do
+            tar --extract --file "dist/rushkv-etcd-${GITHUB_REF_NAME#v}-linux-${names%:*}.tar.gz" \
+              --one-top-level="prebuilt/${names#*:}" --strip-components=1
+          done
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          docker buildx build --file gateways/etcd/packaging/Dockerfile --platform linux/amd64,linux/arm64 --tag "$image:${GITHUB_REF_NAME#v}" \
             --metadata-file image.json --push .
           echo "name=$image" >>"$GITHUB_OUTPUT"
           echo "digest=$(jq --raw-output '."containerimage.digest"' image.json)" >>"$GITHUB_OUTPUT"

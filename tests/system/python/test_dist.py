@@ -38,7 +38,13 @@ class Target:
         self.deb = DIST / f"rushkv_{VERSION}-1_{debian}.deb"
         self.rpm = DIST / f"rushkv-{VERSION}-1.{processor}.rpm"
         self.wheel = DIST / f"rushkv-{VERSION}-cp310-abi3-manylinux_2_28_{processor}.whl"
+        self.gateway_tarball = DIST / f"rushkv-etcd-{VERSION}-linux-{processor}.tar.gz"
         self.names = {path.name for path in (self.tarball, self.symbols, self.deb, self.rpm, self.wheel)}
+        self.names |= {
+            self.gateway_tarball.name,
+            f"rushkv-etcd_{VERSION}-1_{debian}.deb",
+            f"rushkv-etcd-{VERSION}-1.{processor}.rpm",
+        }
 
     def unpack(self, scratch):
         run(["tar", "--extract", "--file", self.tarball], cwd=scratch)
@@ -168,6 +174,13 @@ def test_an_arm_node_serves_with_two_x86_nodes(engine, scratch):
 def test_an_arm_node_opens_the_fixtures(scratch):
     server, *_ = ARM.scripts(scratch, LARGE_PAGES)
     run(["make", "test-slow", "ONLY=compatibility::data::"], env={"RUSHKV_PROGRAM": str(server)}, timeout=3000)
+
+
+def test_the_gateway_for_etcd_runs_and_has_its_licences(target, scratch):
+    run(["tar", "--extract", "--strip-components=1", "--file", target.gateway_tarball], cwd=scratch)
+    launcher = ["qemu-aarch64"] if target is ARM else []
+    assert run([*launcher, scratch / "bin/rushkv-etcd", "--version"]).stdout.startswith(f"rushkv-etcd {VERSION},")
+    assert "go.etcd.io/etcd/api/v3" in (scratch / "THIRD-PARTY-LICENSES").read_text()
 
 
 def test_dist_has_all_files_and_a_correct_checksum_for_each():
