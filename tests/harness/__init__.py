@@ -6,6 +6,7 @@ Everything has a timeout, and only processes that were started here are stopped.
 
 from .cluster import Cluster, SecuredCluster, single_node
 from .commands import REPO, SLACK, WAIT_MAX, Failed, background, free_port, poll, run, temporary_directory
+from .etcd_gateway import EtcdGateway
 from .load import CheckedLoad
 from .machine import Machine
 from .node import Node
@@ -13,11 +14,12 @@ from .processes import disk_mib, freeze, memory_mib, resources
 from .programs import PROGRAMS, binary, cli, ctl, glibc_needed, package
 from .root import root_copy
 from .switch import Switch
-from .tools import conda_environment, node_modules
+from .tools import conda_environment, node_modules, python_environment
 
 __all__ = [
     "CheckedLoad",
     "Cluster",
+    "EtcdGateway",
     "Failed",
     "Machine",
     "Node",
@@ -40,6 +42,7 @@ __all__ = [
     "node_modules",
     "package",
     "poll",
+    "python_environment",
     "resources",
     "root_copy",
     "run",

@@ -46,8 +46,9 @@ class Api:
 
 
 @contextlib.contextmanager
-def control_plane(scratch):
-    """Run etcd, the API server and the controllers, and write `kubeconfig`. KUBECONFIG must name this file."""
+def control_plane(scratch, etcd=None):
+    """Run the API server and the controllers, and write `kubeconfig`. KUBECONFIG must name this file. Without the URLs of an
+    `etcd`, this also runs one."""
     with contextlib.ExitStack() as stack:
 
         def start(*argv):
@@ -57,7 +58,7 @@ def control_plane(scratch):
             )
             stack.callback(process.kill)
 
-        etcd, port, token = f"http://127.0.0.1:{free_port()}", free_port(), secrets.token_hex()
+        port, token = free_port(), secrets.token_hex()
         url = f"https://127.0.0.1:{port}"
         (scratch / "tokens").write_text(f"{token},admin,1,system:masters\n")
         run(["openssl", "genrsa", "-out", scratch / "accounts.key"])
@@ -71,12 +72,14 @@ def control_plane(scratch):
                 }
             )
         )
-        start(
-            "etcd",
-            f"--listen-client-urls={etcd}",
-            f"--advertise-client-urls={etcd}",
-            f"--listen-peer-urls=http://127.0.0.1:{free_port()}",
-        )
+        if etcd is None:
+            etcd = f"http://127.0.0.1:{free_port()}"
+            start(
+                "etcd",
+                f"--listen-client-urls={etcd}",
+                f"--advertise-client-urls={etcd}",
+                f"--listen-peer-urls=http://127.0.0.1:{free_port()}",
+            )
         start(
             "kube-apiserver",
             f"--etcd-servers={etcd}",

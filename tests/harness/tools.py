@@ -4,6 +4,7 @@ import hashlib
 import os
 import pathlib
 import shutil
+import sys
 
 from .commands import run
 
@@ -30,6 +31,16 @@ def conda_environment(*packages):
         )
 
     return _installed("conda", " ".join(packages), install)
+
+
+def python_environment(*packages):
+    """Return a virtual environment with these packages from PyPI."""
+
+    def install(directory):
+        run([sys.executable, "-m", "venv", directory], timeout=300)
+        run([directory / "bin/pip", "install", "--quiet", *packages], timeout=900)
+
+    return _installed("python", " ".join(packages), install)
 
 
 def node_modules(project):

@@ -1,0 +1,1 @@
+"""Programs that need etcd, as the tests of the gateway run and use them."""
