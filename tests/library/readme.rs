@@ -12,7 +12,7 @@ fn documents() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = vec![root.join("crates/client/README.md"), root.join("tests/system/README.md")];
     files.extend(
-        ["examples", "clients/go", "clients/python", "clients/scenarios"]
+        ["examples", "clients/go", "clients/python", "clients/scenarios", "gateways/etcd"]
             .map(|dir| root.join(dir).join("README.md")),
     );
     let mut dirs = vec![root.join("docs")];
