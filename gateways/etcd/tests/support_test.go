@@ -6,6 +6,9 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"os"
+	"regexp"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -61,6 +64,20 @@ func (s *site) count() int64 {
 
 func (s *site) head() layout.Head {
 	return rig.Must(layout.DecodeHead(rig.Must(s.native.Get(s.ctx, prefix+layout.HeadKey)).Value))
+}
+
+// usage returns a number that Linux keeps about the gateway.
+func (s *site) usage(file, field string) int {
+	text := rig.Must(os.ReadFile(fmt.Sprintf("/proc/%d/%s", s.gateway.Pid(), file)))
+	return rig.Must(strconv.Atoi(string(regexp.MustCompile(field + `:\s+(\d+)`).FindSubmatch(text)[1])))
+}
+
+func (s *site) peakMiB() int {
+	return s.usage("status", "VmHWM") >> 10
+}
+
+func (s *site) receivedBytes() int {
+	return s.usage("io", "rchar")
 }
 
 // request returns the status and the body. The headers are pairs of a name and a value.

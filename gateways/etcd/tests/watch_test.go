@@ -2,9 +2,6 @@ package tests
 
 import (
 	"fmt"
-	"os"
-	"regexp"
-	"strconv"
 	"strings"
 	"testing"
 
@@ -12,6 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/rushkv/rushkv/gateways/etcd/tests/rig"
 )
@@ -78,9 +76,7 @@ func TestWatchersThatReadNothingTakeNoMemoryForWhatTheyMiss(t *testing.T) {
 	for range 160 {
 		last = s.put("k", strings.Repeat("v", 256<<10))
 	}
-	status := rig.Must(os.ReadFile(fmt.Sprintf("/proc/%d/status", s.gateway.Pid())))
-	peakKiB := rig.Must(strconv.Atoi(string(regexp.MustCompile(`VmHWM:\s+(\d+)`).FindSubmatch(status)[1])))
-	require.Less(t, peakKiB>>10, 1000)
+	require.Less(t, s.peakMiB(), 1000)
 
 	// After a compaction, a watcher gets events without a gap, and then learns that it has missed the others.
 	rig.Must(s.etcd.Compact(s.ctx, last, clientv3.WithCompactPhysical()))
@@ -95,4 +91,25 @@ func TestWatchersThatReadNothingTakeNoMemoryForWhatTheyMiss(t *testing.T) {
 			revision++
 		}
 	}
+}
+
+// The revision is larger than the gateway's tail of the log.
+func TestWatchersShareTheReadsOfALargeRevision(t *testing.T) {
+	s := start(t)
+	s.fill(10_000)
+	var watches []clientv3.WatchChan
+	for number := range 400 {
+		// Watchers with other metadata get another stream.
+		ctx := metadata.AppendToOutgoingContext(s.ctx, "stream", fmt.Sprint(number%40))
+		watches = append(watches, s.etcd.Watch(ctx, "k", clientv3.WithCreatedNotify()))
+		next(t, watches[number])
+	}
+	before := s.receivedBytes()
+	rig.Must(s.etcd.Delete(s.ctx, "many/", clientv3.WithPrefix()))
+	s.put("k", "")
+	for _, watch := range watches {
+		next(t, watch)
+	}
+	// One reader of the log needs about 1 MiB.
+	require.Less(t, s.receivedBytes()-before, 20<<20)
 }

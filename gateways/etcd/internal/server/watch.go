@@ -30,9 +30,10 @@ func (s watchService) Watch(stream pb.Watch_WatchServer) error {
 			}
 		}()
 		watchers := watch.Stream{
-			Log:      n,
-			Meter:    s.config.Budget.Meter(freeWatchBytes),
-			Requests: requests,
+			Log:          n,
+			ChangesMeter: s.config.Budget.Meter(freeWatchBytes),
+			ValuesMeter:  s.config.Budget.Meter(freeWatchBytes),
+			Requests:     requests,
 			Send: func(response *pb.WatchResponse) error {
 				s.identify(response.Header)
 				return stream.Send(response)

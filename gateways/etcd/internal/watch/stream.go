@@ -35,8 +35,9 @@ type Log interface {
 
 // Stream is served by one goroutine, which sends both events and progress. So progress never overtakes an event.
 type Stream struct {
-	Log   Log
-	Meter *budget.Meter
+	Log Log
+	// The first counts the changes for a group of watchers, and the second the values for one response.
+	ChangesMeter, ValuesMeter *budget.Meter
 	// Requests stays open even if the client has finished sending.
 	Requests <-chan *pb.WatchRequest
 	Send     func(*pb.WatchResponse) error
@@ -82,15 +83,20 @@ func (s *Stream) Serve(ctx context.Context) error {
 
 // serveAll gives each watcher one response, and reports whether all have reached the revision.
 func (s *Stream) serveAll(ctx context.Context, revision int64) (bool, error) {
-	isServed := true
+	// Watchers at the same revision search the log together.
+	groups := map[int64][]*watcher{}
 	for _, w := range s.watchers {
-		if w.next > revision {
-			continue
+		if w.next <= revision {
+			groups[w.next] = append(groups[w.next], w)
 		}
-		if err := s.serve(ctx, w, revision); err != nil {
+	}
+	isServed := true
+	for _, group := range groups {
+		reached, err := s.serveGroup(ctx, group, revision)
+		if err != nil {
 			return false, err
 		}
-		isServed = isServed && w.next > revision
+		isServed = isServed && reached == revision
 	}
 	if !isServed || !s.owesProgress {
 		return isServed, nil

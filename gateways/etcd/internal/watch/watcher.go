@@ -69,37 +69,50 @@ func (w *watcher) wants(change layout.Change) bool {
 	return w.span.Contains(change.Key)
 }
 
-func (w *watcher) sizeOf(change layout.Change) int {
-	size := eventBytes + len(change.Key) + change.ValueBytes
-	if change.Revision > w.previousAfter {
-		size += len(change.Key) + change.Replaced.ValueBytes
-	}
-	return size
+// sizeOf returns the size of the largest event for a change.
+func sizeOf(change layout.Change) int {
+	return eventBytes + 2*len(change.Key) + change.ValueBytes + change.Replaced.ValueBytes
 }
 
-// serve sends the next events of a watcher, or ends it if it can't get them. Any error ends the stream.
-func (s *Stream) serve(ctx context.Context, w *watcher, upTo int64) error {
-	defer s.Meter.Release()
-	changes, reached, err := s.findChanges(ctx, w, upTo)
-	if err == nil {
-		err = s.deliver(ctx, w, changes, reached)
+// serveGroup sends the next events to watchers that have the same next revision, and returns the revision that they have reached. Any error
+// ends the stream.
+func (s *Stream) serveGroup(ctx context.Context, group []*watcher, upTo int64) (int64, error) {
+	defer s.ChangesMeter.Release()
+	changes, reached, searchErr := s.findChanges(ctx, group, upTo)
+	for _, w := range group {
+		err := searchErr
+		if err == nil {
+			err = s.deliver(ctx, w, w.filter(changes), reached)
+		}
+		switch err {
+		case nil:
+			w.next = reached + 1
+		case mvcc.ErrOvertaken:
+			head, _ := s.Log.Head()
+			err = s.endAsCompacted(w, head.Compacted, "")
+		case budget.ErrTooLarge:
+			err = s.endAsCompacted(w, upTo+1, status.Convert(err).Message())
+		}
+		if err != nil {
+			return 0, err
+		}
 	}
-	switch err {
-	case nil:
-		w.next = reached + 1
-	case mvcc.ErrOvertaken:
-		head, _ := s.Log.Head()
-		return s.endAsCompacted(w, head.Compacted, "")
-	case budget.ErrTooLarge:
-		return s.endAsCompacted(w, upTo+1, status.Convert(err).Message())
-	}
-	return err
+	return reached, nil
 }
 
-// findChanges returns those of whole revisions, and the last revision that it has searched.
-func (s *Stream) findChanges(ctx context.Context, w *watcher, upTo int64) (found []layout.Change, reached int64, err error) {
+func (w *watcher) filter(changes []layout.Change) (wanted []layout.Change) {
+	for _, change := range changes {
+		if w.wants(change) {
+			wanted = append(wanted, change)
+		}
+	}
+	return wanted
+}
+
+// findChanges returns those of whole revisions that any watcher wants, and the last revision that it has searched.
+func (s *Stream) findChanges(ctx context.Context, group []*watcher, upTo int64) (found []layout.Change, reached int64, err error) {
 	var size, searched int
-	for from := layout.StartOf(w.next); from.Revision <= upTo; {
+	for from := layout.StartOf(group[0].next); from.Revision <= upTo; {
 		var page []layout.Change
 		if page, from, err = s.Log.Changes(ctx, from, upTo); err != nil {
 			return nil, 0, err
@@ -109,14 +122,14 @@ func (s *Stream) findChanges(ctx context.Context, w *watcher, upTo int64) (found
 				return found, change.Revision - 1, nil
 			}
 			searched++
-			if !w.wants(change) {
+			if !slices.ContainsFunc(group, func(w *watcher) bool { return w.wants(change) }) {
 				continue
 			}
-			if err := s.Meter.Reserve(eventBytes + len(change.Key)); err != nil {
+			if err := s.ChangesMeter.Reserve(eventBytes + len(change.Key)); err != nil {
 				return nil, 0, err
 			}
 			found = append(found, change)
-			size += w.sizeOf(change)
+			size += sizeOf(change)
 		}
 	}
 	return found, upTo, nil
@@ -125,9 +138,11 @@ func (s *Stream) findChanges(ctx context.Context, w *watcher, upTo int64) (found
 // deliver sends one response, in fragments if the watcher accepts them. Its header has the revision that the watcher has reached, because
 // some clients resume after that.
 func (s *Stream) deliver(ctx context.Context, w *watcher, changes []layout.Change, reached int64) error {
+	defer s.ValuesMeter.Release()
 	for len(changes) > 0 {
+		s.ValuesMeter.Release()
 		count := w.nextFragment(changes)
-		events, err := s.Log.Events(ctx, s.Meter, changes[:count], w.previousAfter)
+		events, err := s.Log.Events(ctx, s.ValuesMeter, changes[:count], w.previousAfter)
 		if err != nil {
 			return err
 		}
@@ -135,8 +150,6 @@ func (s *Stream) deliver(ctx context.Context, w *watcher, changes []layout.Chang
 		response := responseAt(reached, w.id)
 		response.Events = events
 		response.Fragment = len(changes) > 0
-		// A client that reads nothing must not use up the budget of the others.
-		s.Meter.Release()
 		if err := s.Send(response); err != nil {
 			return err
 		}
@@ -152,7 +165,7 @@ func (w *watcher) nextFragment(changes []layout.Change) int {
 	}
 	size := 0
 	for at, change := range changes {
-		size += w.sizeOf(change)
+		size += sizeOf(change)
 		if size > mvcc.MaxRequestBytes && at > 0 {
 			return at
 		}
