@@ -38,7 +38,7 @@ func TestManyLargeValuesAreSearchedAndSwept(t *testing.T) {
 	deleted := rig.Must(s.etcd.Delete(s.ctx, "k", clientv3.WithPrefix())).Header.Revision
 	require.Len(t, rig.Must(s.etcd.Get(s.ctx, "k", clientv3.WithPrefix(), clientv3.WithRev(revision))).Kvs, count)
 	rig.Must(s.etcd.Compact(s.ctx, deleted, clientv3.WithCompactPhysical()))
-	require.Less(t, s.head().Bytes, int64(10_000))
+	require.Less(t, s.head().Bytes, int64(100_000))
 }
 
 func TestARequestBeyondALimitHasNoEffect(t *testing.T) {
@@ -76,13 +76,16 @@ func TestAFullNamespaceCanFreeItsSpace(t *testing.T) {
 	s.put("k", "")
 }
 
-// The deletion is the last revision, so its value is only freed if the compaction need not pass that.
-func TestCompactingAtTheNewestRevisionFreesADeletedValue(t *testing.T) {
-	s := start(t, "--quota-backend-bytes=100000")
-	s.put("large", strings.Repeat("v", 100_000))
-	deleted := rig.Must(s.etcd.Delete(s.ctx, "large")).Header.Revision
+// The deletion is the last revision, so the compaction can't pass it. With small values, its records are as large as those of the keys.
+func TestCompactingAtTheNewestRevisionFreesAllDeletedKeys(t *testing.T) {
+	s := start(t, "--quota-backend-bytes=10000")
+	s.fill(125)
+	require.ErrorIs(t, errOf(s.etcd.Put(s.ctx, "k", "")), rpctypes.ErrNoSpace)
+	deleted := rig.Must(s.etcd.Delete(s.ctx, "many/", clientv3.WithPrefix())).Header.Revision
 	rig.Must(s.etcd.Compact(s.ctx, deleted, clientv3.WithCompactPhysical()))
-	require.Len(t, next(t, s.etcd.Watch(s.ctx, "large", clientv3.WithRev(deleted), clientv3.WithPrevKV())).Events, 1)
+	require.Zero(t, s.head().UsedBytes())
+	watch := s.etcd.Watch(s.ctx, "many/", clientv3.WithPrefix(), clientv3.WithRev(deleted), clientv3.WithPrevKV())
+	require.Len(t, next(t, watch).Events, 125)
 	s.put("k", "")
 }
 

@@ -19,8 +19,10 @@ type Head struct {
 	Swept Position `json:"swept"`
 	// Freed is the position before which changes have lost the values that they replaced. It stops after the changes of Compacted.
 	Freed Position `json:"freed"`
-	// Bytes is the size of the keys and values of all [Counted] records.
+	// Bytes is the size of all [Counted] records.
 	Bytes int64 `json:"bytes"`
+	// Remnants is the part of Bytes for the deletions between Swept and Freed. No compaction can remove them before the next revision.
+	Remnants int64 `json:"remnants"`
 
 	// ClusterID differs from the id of RushKV's cluster after a restore or a recovery.
 	ClusterID string `json:"cluster_id"`
@@ -47,6 +49,11 @@ type Deletion struct {
 // NewHead returns the head of an empty namespace.
 func NewHead(clusterID string) Head {
 	return Head{Layout: current, Revision: 1, Compacted: -1, ClusterID: clusterID}
+}
+
+// UsedBytes returns the size to which the quota applies. With the remnants, a namespace without any key could stay full.
+func (h Head) UsedBytes() int64 {
+	return h.Bytes - h.Remnants
 }
 
 // Encode returns JSON, so that operators can read the head with rushkv-cli.

@@ -41,6 +41,14 @@ const (
 // Counted lists the kinds of records that make up [Head.Bytes].
 var Counted = []string{Attachments, Entries, Leases, Log, Values}
 
+// MaxPrefixBytes is the length of the prefix with the longest name.
+const MaxPrefixBytes = 72
+
+// SizeOf returns what a record adds to [Head.Bytes]. That is at least what a quota of RushKV counts, and the same under any name.
+func SizeOf(key string, valueBytes int) int64 {
+	return int64(MaxPrefixBytes + len(key) + valueBytes)
+}
+
 // Prefix returns what precedes all keys of a namespace. The braces keep them in one partition.
 func Prefix(namespace string) string {
 	return "etcd/{" + namespace + "}/"

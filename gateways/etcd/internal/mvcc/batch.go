@@ -137,19 +137,19 @@ func (b *Batch) write(write Write) {
 // insert adds a counted record that does not exist.
 func (b *Batch) insert(key string, value []byte) {
 	b.write(Write{Record: Record{Key: key, Value: value}})
-	b.head.Bytes += int64(len(key) + len(value))
+	b.head.Bytes += layout.SizeOf(key, len(value))
 }
 
 // remove deletes a counted record that exists.
 func (b *Batch) remove(key string, valueBytes int) {
 	b.write(Write{Record: Record{Key: key}, IsDelete: true})
-	b.head.Bytes -= int64(len(key) + valueBytes)
+	b.head.Bytes -= layout.SizeOf(key, valueBytes)
 	b.removedBytes += valueBytes
 }
 
 // checkQuota lets the last request exceed the quota. So requests are refused exactly while the alarm is listed.
 func (b *Batch) checkQuota() error {
-	if b.head.Bytes >= b.quotaBytes {
+	if b.head.UsedBytes() >= b.quotaBytes {
 		return rpctypes.ErrGRPCNoSpace
 	}
 	return nil

@@ -96,8 +96,11 @@ func (b *Batch) sweepLog(end layout.Position) error {
 
 func (b *Batch) sweep(change layout.Change) error {
 	b.remove(layout.LogKey(change.Position), len(change.Encode()))
-	wasFreed := change.Compare(b.head.Freed) < 0 && replacesEarlierRevision(change)
-	if change.Replaced.Exists() && !wasFreed {
+	wasFreed := change.Compare(b.head.Freed) < 0
+	if wasFreed {
+		b.head.Remnants -= remnantBytes(change)
+	}
+	if change.Replaced.Exists() && !(wasFreed && replacesEarlierRevision(change)) {
 		b.removeValue(change.Key, change.Replaced)
 	}
 	if change.Exists() {
@@ -119,12 +122,23 @@ func (b *Batch) freeReplaced(end layout.Position) error {
 		return err
 	}
 	for _, change := range changes {
+		b.head.Remnants += remnantBytes(change)
 		if replacesEarlierRevision(change) {
 			b.removeValue(change.Key, change.Replaced)
 		}
 	}
 	b.head.Freed = next
 	return nil
+}
+
+// remnantBytes returns the size of the three records of a deletion, and 0 for a put.
+func remnantBytes(change layout.Change) int64 {
+	if change.Exists() {
+		return 0
+	}
+	return layout.SizeOf(layout.LogKey(change.Position), len(change.Encode())) +
+		layout.SizeOf(layout.Parts(change.Key, change.Entry)[0].Key, 0) +
+		layout.SizeOf(layout.EntryKey(change.Key), len(change.Entry.Encode()))
 }
 
 // replacesEarlierRevision is false for a value of the same transaction, which an event still needs.

@@ -92,7 +92,7 @@ func (m *memory) commit(batch *Batch) {
 	var bytes int64
 	for key, value := range m.records {
 		if slices.Contains(layout.Counted, key[:1]) {
-			bytes += int64(len(key) + len(value))
+			bytes += layout.SizeOf(key, len(value))
 		}
 	}
 	if bytes != m.head.Bytes {
@@ -218,7 +218,7 @@ func TestASweepLeavesOnlyTheRecordsOfLiveKeys(t *testing.T) {
 	h.apply(put("large", strings.Repeat("x", layout.PartBytes+1), 0))
 	h.apply(deleteRange("\x00", "\x00"), put("last", "", 0), compactAndSweep)
 	// These are the entry, the value and the change of the last key.
-	if len(h.records) != 3 {
+	if len(h.records) != 3 || h.head.Remnants != 0 {
 		t.Errorf("these records are left: %q", slices.Sorted(maps.Keys(h.records)))
 	}
 }

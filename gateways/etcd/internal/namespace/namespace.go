@@ -144,5 +144,5 @@ func (n *Namespace) Context() context.Context {
 
 // IsFull reports whether a head has reached the quota.
 func (n *Namespace) IsFull(head layout.Head) bool {
-	return head.Bytes >= n.config.QuotaBytes
+	return head.UsedBytes() >= n.config.QuotaBytes
 }

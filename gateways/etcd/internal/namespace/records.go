@@ -136,7 +136,7 @@ func (r records) countBytes(ctx context.Context, limit int64) (int64, error) {
 			if err != nil {
 				return 0, fmt.Errorf("can't read the records: %w", err)
 			}
-			bytes += int64(len(record.Key) - len(r.prefix) + len(record.Value))
+			bytes += layout.SizeOf(record.Key[len(r.prefix):], len(record.Value))
 			if bytes > limit {
 				return bytes, nil
 			}

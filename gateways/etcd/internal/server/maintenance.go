@@ -44,7 +44,7 @@ func (s maintenanceService) Status(ctx context.Context, _ *pb.StatusRequest) (*p
 		Version:          version.Version,
 		StorageVersion:   etcdRelease,
 		DbSize:           head.Bytes,
-		DbSizeInUse:      head.Bytes,
+		DbSizeInUse:      head.UsedBytes(),
 		DbSizeQuota:      s.config.QuotaBytes,
 		Leader:           s.config.MemberID,
 		RaftTerm:         raftTerm,

@@ -73,7 +73,7 @@ func (m *Metrics) describe(g *gateway) {
 		return 1
 	})
 	gauge("quota_bytes", "Size at which the namespace refuses puts and leases.", func() float64 { return float64(g.config.QuotaBytes) })
-	ofHead("size_bytes", "Size of the namespace, including old revisions", func(head layout.Head) int64 { return head.Bytes })
+	ofHead("size_bytes", "Size of the namespace, including old revisions", layout.Head.UsedBytes)
 	ofHead("revision", "Newest revision", func(head layout.Head) int64 { return head.Revision })
 	ofHead("compacted_revision", "Oldest revision that can be read", func(head layout.Head) int64 { return max(head.Compacted, 1) })
 }
