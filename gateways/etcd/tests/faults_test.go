@@ -3,6 +3,7 @@ package tests
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strconv"
 	"sync"
 	"testing"
@@ -90,4 +91,20 @@ func TestAWatchResumesAfterAStop(t *testing.T) {
 	rig.Must(rig.Gateway(t, s.node).Client().Put(s.ctx, "k", "meanwhile"))
 	s.gateway.Restart()
 	require.Equal(t, "meanwhile", string(next(t, watch).Events[0].Kv.Value))
+}
+
+func TestTheWriterDropsALongTransactionWhoseCallerHasLeft(t *testing.T) {
+	s := start(t)
+	s.fill(3000)
+	counts := slices.Repeat([]clientv3.Op{clientv3.OpGet("many/", clientv3.WithPrefix(), clientv3.WithCountOnly())}, 60)
+	ops := append(slices.Repeat([]clientv3.Op{clientv3.OpTxn(nil, counts, nil)}, 60), clientv3.OpPut("never", ""))
+
+	// A million records have about 50 MiB.
+	before := s.receivedBytes()
+	ctx, cancel := context.WithCancel(s.ctx)
+	go s.etcd.Txn(ctx).Then(ops...).Commit()
+	rig.Await(t, "the evaluation has begun", func() bool { return s.receivedBytes()-before > 1<<20 })
+	cancel()
+	s.put("k", "")
+	require.Less(t, s.receivedBytes()-before, 40<<20)
 }

@@ -90,6 +90,7 @@ func (b *Batch) atomically(reserve func(bytes int) error, request func(*Batch) e
 	b.reserve = reserve
 	defer func() {
 		b.changes = 0
+		b.scanned = 0
 		clear(b.undo)
 	}()
 

@@ -295,3 +295,15 @@ func TestAJumpAdvancesEvenWithAClockThatIsBehind(t *testing.T) {
 		t.Errorf("the head is %+v, and the error is %v", batch.Head(), err)
 	}
 }
+
+func TestATransactionThatWritesMayNotScanWithoutEnd(t *testing.T) {
+	m := newMemory(t)
+	for number := range 300 {
+		m.apply(put(fmt.Sprint("k", number), "", 0))
+	}
+	count := &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), CountOnly: true}
+	txn := &pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: count}}}, 3600)}
+	if err := m.batch().Apply(unlimited, func(b *Batch) error { return errOf(b.Txn(txn)) }); err != errTxnScansTooMuch {
+		t.Errorf("got %v", err)
+	}
+}

@@ -32,7 +32,7 @@ func (v *View) GrantedTTL(lease int64) (time.Duration, error) {
 	return ttl, nil
 }
 
-// TimeToLive answers a request. Leases have no revisions, so the keys may be those of a later instant than the header.
+// TimeToLive answers a request. The keys are only from one instant in a batch.
 func (v *View) TimeToLive(r *pb.LeaseTimeToLiveRequest) (*pb.LeaseTimeToLiveResponse, error) {
 	response := &pb.LeaseTimeToLiveResponse{Header: v.header(), ID: r.ID}
 	granted, err := v.GrantedTTL(r.ID)

@@ -7,7 +7,22 @@ import (
 	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
+
+// maxTxnScanned ends a transaction that writes, because all other writes wait for it.
+const maxTxnScanned = 1_000_000
+
+var errTxnScansTooMuch = status.Errorf(codes.InvalidArgument,
+	"rushkv-etcd: the ranges of the transaction have more than %d keys in total; read them in a transaction without writes", maxTxnScanned)
+
+func (v *View) checkScanned() error {
+	if v.pending != nil && v.scanned > maxTxnScanned {
+		return errTxnScansTooMuch
+	}
+	return nil
+}
 
 // plan is a transaction whose conditions are tested.
 type plan struct {
@@ -54,7 +69,7 @@ func (v *View) choose(r *pb.TxnRequest) (*plan, error) {
 	chosen := &plan{succeeded: true, ops: r.Success}
 	for _, condition := range r.Compare {
 		holds, err := v.test(condition)
-		if err != nil {
+		if err := cmp.Or(err, v.checkScanned()); err != nil {
 			return nil, err
 		}
 		if !holds {
@@ -151,7 +166,7 @@ func (b *Batch) run(chosen *plan) (*pb.TxnResponse, error) {
 	response := &pb.TxnResponse{Header: &pb.ResponseHeader{}, Succeeded: chosen.succeeded}
 	for _, op := range chosen.ops {
 		result, err := b.runOp(chosen, op)
-		if err != nil {
+		if err := cmp.Or(err, b.checkScanned()); err != nil {
 			return nil, err
 		}
 		response.Responses = append(response.Responses, result)

@@ -23,6 +23,8 @@ type View struct {
 	pending map[string]Write
 	// changes is the number of changes that the running request has made.
 	changes uint32
+	// scanned is the number of records that the scans of the running request have read.
+	scanned int
 }
 
 // NewView returns a view at the head of the snapshot. Only one goroutine at a time may use it.
@@ -114,6 +116,7 @@ func (v *View) scan(revision int64, query Query, visit func([]Record) error) err
 			}
 			records = results[0]
 		}
+		v.scanned += len(records)
 		pageEnd := query.End
 		if len(records) == query.Limit {
 			pageEnd = after(records[len(records)-1].Key)

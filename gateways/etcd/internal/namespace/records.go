@@ -151,9 +151,16 @@ type unchangedStore struct {
 	records records
 	base    reading
 	fetch   func(context.Context, []layout.Part) ([][]byte, error)
+	// beforeRead can end a long evaluation. It may be nil.
+	beforeRead func() error
 }
 
 func (s unchangedStore) Read(queries ...mvcc.Query) (layout.Head, [][]mvcc.Record, error) {
+	if s.beforeRead != nil {
+		if err := s.beforeRead(); err != nil {
+			return layout.Head{}, nil, err
+		}
+	}
 	found, err := s.records.read(s.ctx, queries...)
 	if err == nil && found.etag != s.base.etag {
 		err = errConflict

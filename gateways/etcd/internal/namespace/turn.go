@@ -27,8 +27,6 @@ type turn struct {
 	namespace *Namespace
 	gateway   string
 	conflicts int
-	// lastAttempt is the duration of the last evaluation with its commit. A ticket has to outlast the next one.
-	lastAttempt time.Duration
 
 	// ticket is the key of this gateway's ticket, or empty.
 	ticket    string
@@ -57,9 +55,7 @@ func (t *turn) isOurs(oldest []mvcc.Record, headVersion uint64) bool {
 		t.ticket = layout.TicketKey(headVersion, t.gateway)
 		t.renewedAt = time.Time{}
 	}
-	if time.Since(t.renewedAt) > ticketTTL/2 {
-		t.renewedAt = time.Now()
-		_ = n.records.putExpiring(n.ctx, t.ticket, nil, ticketTTL+2*t.lastAttempt)
+	if t.renew() {
 		// The head has probably changed meanwhile.
 		return false
 	}
@@ -73,6 +69,16 @@ func (t *turn) isOurs(oldest []mvcc.Record, headVersion uint64) bool {
 	case <-time.After(turnPause):
 	}
 	return false
+}
+
+// renew writes the ticket if it has one that is due, and reports that.
+func (t *turn) renew() bool {
+	if t.ticket == "" || time.Since(t.renewedAt) < ticketTTL/2 {
+		return false
+	}
+	_ = t.namespace.records.putExpiring(t.namespace.ctx, t.ticket, nil, ticketTTL)
+	t.renewedAt = time.Now()
+	return true
 }
 
 func (t *turn) noteConflict() {

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"google.golang.org/grpc/status"
 
@@ -77,7 +76,9 @@ type writer struct {
 	queue     chan *job
 	// jobs are those that were taken from the queue, and have no result yet.
 	jobs []*job
-	turn turn
+	// running is the job that is being evaluated, or nil.
+	running *job
+	turn    turn
 }
 
 func newWriter(n *Namespace) *writer {
@@ -148,9 +149,7 @@ func (w *writer) attempt() error {
 		return nil
 	}
 
-	started := time.Now()
-	defer func() { w.turn.lastAttempt = time.Since(started) }()
-	batch := mvcc.NewBatch(unchangedStore{n.ctx, n.records, base, n.values.get}, base.Snapshot, n.config.QuotaBytes)
+	batch := mvcc.NewBatch(unchangedStore{n.ctx, n.records, base, n.values.get, w.beforeRead}, base.Snapshot, n.config.QuotaBytes)
 	results, err := w.evaluate(batch)
 	if err != nil {
 		return err
@@ -182,7 +181,9 @@ func (w *writer) evaluate(batch *mvcc.Batch) ([]error, error) {
 	var results []error
 	for _, next := range w.jobs {
 		next.meter.Release()
+		w.running = next
 		err := batch.Apply(next.meter.Reserve, next.request)
+		w.running = nil
 		if err == mvcc.ErrFull {
 			break
 		}
@@ -194,6 +195,15 @@ func (w *writer) evaluate(batch *mvcc.Batch) ([]error, error) {
 		results = append(results, err)
 	}
 	return results, nil
+}
+
+// beforeRead keeps the turn during a long evaluation, and ends one whose caller has left. All other writes wait for it.
+func (w *writer) beforeRead() error {
+	w.turn.renew()
+	if w.running == nil {
+		return nil
+	}
+	return status.FromContextError(w.running.ctx.Err()).Err()
 }
 
 func (w *writer) commit(base reading, batch *mvcc.Batch) error {

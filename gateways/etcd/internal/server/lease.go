@@ -35,6 +35,10 @@ func (s leaseService) LeaseRevoke(ctx context.Context, r *pb.LeaseRevokeRequest)
 }
 
 func (s leaseService) LeaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLiveRequest) (*pb.LeaseTimeToLiveResponse, error) {
+	if r.Keys {
+		// Attachments have no revisions, so only the writer sees them at one instant, and never in the middle of a revocation.
+		return write(ctx, s.gateway, mvcc.LeaseHints(r.ID), func(batch *mvcc.Batch) (*pb.LeaseTimeToLiveResponse, error) { return batch.TimeToLive(r) })
+	}
 	return read(ctx, s.gateway, mvcc.LeaseHints(r.ID), func(view *mvcc.View) (*pb.LeaseTimeToLiveResponse, error) { return view.TimeToLive(r) })
 }
 
