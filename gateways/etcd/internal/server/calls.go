@@ -55,10 +55,8 @@ func read[Response any](ctx context.Context, g *gateway, hints []mvcc.Query, req
 	if err != nil {
 		return nil, err
 	}
-	meter := g.config.Budget.Meter(freeBytes)
-	defer meter.Release()
 	var response *Response
-	err = n.Read(ctx, meter, hints, func(view *mvcc.View) (err error) {
+	err = n.Read(ctx, meterOf(ctx), hints, func(view *mvcc.View) (err error) {
 		response, err = request(view)
 		return err
 	})
@@ -70,10 +68,8 @@ func write[Response any](ctx context.Context, g *gateway, hints []mvcc.Query, re
 	if err != nil {
 		return nil, err
 	}
-	meter := g.config.Budget.Meter(freeBytes)
-	defer meter.Release()
 	var response *Response
-	err = n.Write(ctx, meter, hints, func(batch *mvcc.Batch) (err error) {
+	err = n.Write(ctx, meterOf(ctx), hints, func(batch *mvcc.Batch) (err error) {
 		response, err = request(batch)
 		return err
 	})

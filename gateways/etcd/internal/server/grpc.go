@@ -17,10 +17,12 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/rushkv/rushkv/gateways/etcd/internal/budget"
 )
 
 const (
-	// maxCalls includes streams.
+	// maxCalls limits the calls, and separately the streams, which can stay idle for ever.
 	maxCalls = 16_384
 	// maxMessageBytes is etcd's, so a request that is a little too large gets etcd's error.
 	maxMessageBytes = 2 << 20
@@ -30,8 +32,9 @@ const (
 
 func (g *gateway) newGRPCServer(self *grpc.ClientConn) *grpc.Server {
 	rpc := grpc.NewServer(
+		grpc.ForceServerCodecV2(g.codec),
 		grpc.MaxRecvMsgSize(maxMessageBytes),
-		grpc.MaxConcurrentStreams(maxCalls),
+		grpc.MaxConcurrentStreams(2*maxCalls),
 		grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: time.Minute}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),
@@ -73,22 +76,35 @@ func refuse(_ any, stream grpc.ServerStream) error {
 
 func (g *gateway) interceptCall(ctx context.Context, request any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 	var response any
-	err := g.admit(info.FullMethod, func() error {
-		meter := g.config.Budget.Meter(freeBytes)
-		defer meter.Release()
+	err := g.admit(g.calls, info.FullMethod, func() error {
+		requestMeter := g.config.Budget.Meter(freeBytes)
+		defer requestMeter.Release()
 		if message, ok := request.(proto.Message); ok {
-			if err := meter.Reserve(proto.Size(message)); err != nil {
+			if err := requestMeter.Reserve(proto.Size(message)); err != nil {
 				return err
 			}
 		}
-		var err error
-		response, err = handle(ctx, request)
+		// The result counts until it has its share of the unsent responses.
+		meter := g.config.Budget.Meter(freeBytes)
+		defer meter.Release()
+		result, err := handle(context.WithValue(ctx, meterKey{}, meter), request)
+		if err != nil {
+			return err
+		}
+		if withHeader, ok := result.(interface{ GetHeader() *pb.ResponseHeader }); ok {
+			g.identify(withHeader.GetHeader())
+		}
+		response, err = g.codec.admit(ctx, result)
 		return err
 	})
-	if withHeader, ok := response.(interface{ GetHeader() *pb.ResponseHeader }); ok && err == nil {
-		g.identify(withHeader.GetHeader())
-	}
 	return response, err
+}
+
+type meterKey struct{}
+
+// meterOf returns the meter for the result of a call that is no stream.
+func meterOf(ctx context.Context) *budget.Meter {
+	return ctx.Value(meterKey{}).(*budget.Meter)
 }
 
 func (g *gateway) interceptStream(service any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
@@ -97,17 +113,17 @@ func (g *gateway) interceptStream(service any, stream grpc.ServerStream, info *g
 	if service == nil {
 		method = "unknown"
 	}
-	return g.admit(method, func() error { return handle(service, stream) })
+	return g.admit(g.streams, method, func() error { return handle(service, admittingStream{stream, g.codec}) })
 }
 
 // admit runs a call, unless there are too many.
-func (g *gateway) admit(method string, call func() error) error {
+func (g *gateway) admit(running chan struct{}, method string, call func() error) error {
 	started := time.Now()
 	err := rpctypes.ErrGRPCRequestTooManyRequests
 	select {
-	case g.calls <- struct{}{}:
+	case running <- struct{}{}:
 		err = call()
-		<-g.calls
+		<-running
 	default:
 	}
 	g.metrics.observe(method, status.Code(err), time.Since(started))

@@ -74,7 +74,7 @@ func (g *gateway) newClientRoutes(ctx context.Context, self *grpc.ClientConn) (h
 		MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
 		UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
 	}
-	calls := runtime.NewServeMux(runtime.WithMarshalerOption(runtime.MIMEWildcard, asInEtcd))
+	calls := runtime.NewServeMux(runtime.WithMarshalerOption(runtime.MIMEWildcard, asInEtcd), runtime.WithForwardResponseOption(reserveResponse))
 	for _, register := range []func(context.Context, *runtime.ServeMux, *grpc.ClientConn) error{
 		gw.RegisterKVHandler,
 		gw.RegisterWatchHandler,
@@ -91,7 +91,7 @@ func (g *gateway) newClientRoutes(ctx context.Context, self *grpc.ClientConn) (h
 	}
 
 	routes := g.newMetricsRoutes()
-	routes.Handle("/v3/", calls)
+	routes.Handle("/v3/", g.meterJSON(calls))
 	routes.HandleFunc("GET /version", func(w http.ResponseWriter, _ *http.Request) {
 		writeJSON(w, http.StatusOK, version.Versions{Server: version.Version, Cluster: etcdRelease, Storage: etcdRelease})
 	})

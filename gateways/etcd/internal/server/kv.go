@@ -35,7 +35,7 @@ func (s kvService) RangeStream(r *pb.RangeRequest, stream pb.KV_RangeStreamServe
 	defer meter.Release()
 	hasSent := false
 	send := func(response *pb.RangeResponse) error {
-		meter.Release()
+		defer meter.Release()
 		hasSent = true
 		s.identify(response.Header)
 		return stream.Send(&pb.RangeStreamResponse{RangeResponse: response})

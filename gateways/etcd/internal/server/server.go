@@ -55,15 +55,24 @@ type gateway struct {
 	metrics    *Metrics
 	// stopping ends the streams, for which a stop would otherwise wait.
 	stopping context.Context
-	// calls has a token for each running call.
-	calls chan struct{}
+	// These have a token for each running call, and for each stream.
+	calls, streams chan struct{}
+	codec          codec
 }
 
 // Serve returns nil after the context has ended, or the error of a socket. The supervisor has to run until then.
 func Serve(until context.Context, config Config, supervisor *namespace.Supervisor, metrics *Metrics) error {
 	ctx, stop := context.WithCancelCause(until)
 	defer stop(nil)
-	g := &gateway{config: config, supervisor: supervisor, metrics: metrics, stopping: ctx, calls: make(chan struct{}, maxCalls)}
+	g := &gateway{
+		config:     config,
+		supervisor: supervisor,
+		metrics:    metrics,
+		stopping:   ctx,
+		calls:      make(chan struct{}, maxCalls),
+		streams:    make(chan struct{}, maxCalls),
+		codec:      newCodec(),
+	}
 	metrics.describe(g)
 
 	// etcd's services for JSON, locks and elections are clients of the others.
@@ -92,7 +101,7 @@ func Serve(until context.Context, config Config, supervisor *namespace.Superviso
 		// Only gRPC uses HTTP/2, which a browser can't start without the consent of TLS.
 		protocols := cmux.New(listener.secured())
 		protocols.SetReadTimeout(handshakeTimeout)
-		run(rpc.Serve, protocols.Match(cmux.HTTP2()))
+		run(rpc.Serve, closableListener{protocols.Match(cmux.HTTP2())})
 		web := newWebServer(routes, listener)
 		run(web.Serve, protocols.Match(cmux.Any()))
 		run(func(net.Listener) error { return protocols.Serve() }, listener)
