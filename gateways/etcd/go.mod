@@ -19,6 +19,7 @@ require (
 	go.etcd.io/etcd/server/v3 v3.7.5
 	golang.org/x/net v0.64.0
 	golang.org/x/sync v0.25.0
+	golang.org/x/time v0.15.0
 	google.golang.org/grpc v1.86.0
 	google.golang.org/protobuf v1.36.12
 )

@@ -15,6 +15,7 @@ import (
 	rushkv "github.com/rushkv/rushkv/clients/go"
 
 	"github.com/rushkv/rushkv/gateways/etcd/internal/config"
+	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/namespace"
 )
 
@@ -25,11 +26,11 @@ const usage = `Serve etcd's API from a RushKV cluster. This is a preview.
 
 Usage:
   rushkv-etcd [FLAGS]          Serve one namespace until SIGTERM
-  rushkv-etcd adopt [FLAGS]    Check a namespace after rushkvctl restore --prefix, and let gateways serve it again
+  rushkv-etcd adopt [FLAGS]    Check a namespace that was restored or copied, and continue with revisions that were never used
 
 Examples:
   rushkv-etcd                  Serve localhost:2379 from the node at localhost:8080
-  rushkv-etcd --config-file /etc/rushkv-etcd/patroni.toml
+  rushkv-etcd --config-file /etc/rushkv-etcd/patroni.toml --namespace patroni
 
 Flags:
 %s
@@ -88,7 +89,13 @@ func run(args []string) error {
 	defer client.Close()
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	defer stop()
-	return command(ctx, settings, client)
+	err = command(ctx, settings, client)
+	// The node would advise widening the rights, although the name of the namespace is the likelier mistake.
+	if details, ok := errors.AsType[*rushkv.Error](err); ok && details.Reason == "PERMISSION_DENIED" {
+		const text = "the token may not use the namespace %q; check --namespace, and that the user has the rule 'read,write %s*'"
+		return fmt.Errorf(text, settings.Namespace, layout.Prefix(settings.Namespace))
+	}
+	return err
 }
 
 func adopt(ctx context.Context, settings *config.Config, client *rushkv.Client) error {

@@ -17,7 +17,6 @@ import (
 
 	"github.com/rushkv/rushkv/gateways/etcd/internal/budget"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/config"
-	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/namespace"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/server"
 )
@@ -57,7 +56,7 @@ func serve(ctx context.Context, settings *config.Config, client *rushkv.Client) 
 		OnConflict: metrics.Conflicts.Inc,
 	})
 	if _, err := supervisor.Current(); errors.Is(err, rushkv.ErrAccessDenied) {
-		return fmt.Errorf("%w; the gateway needs a user with --allow 'read,write %s*'", err, layout.Prefix(settings.Namespace))
+		return err
 	}
 	tasks.Go(func() { supervisor.Run(namespaceCtx) })
 
@@ -96,7 +95,7 @@ func listen(settings *config.Config, urls []string) (listeners []server.Listener
 			host = "127.0.0.1"
 		}
 		if listener.Listener, err = net.Listen("tcp", net.JoinHostPort(host, address.Port())); err != nil {
-			return nil, nil, err
+			return nil, nil, fmt.Errorf("%w; each gateway needs its own listen-client-urls and listen-metrics-urls", err)
 		}
 		_, port, _ := net.SplitHostPort(listener.Addr().String())
 		listeners = append(listeners, listener)

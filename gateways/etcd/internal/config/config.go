@@ -106,7 +106,7 @@ func readFile(path string, flags *pflag.FlagSet) error {
 			continue
 		}
 		if err := flags.Set(key, textOf(settings[key])); err != nil {
-			return err
+			return fmt.Errorf("%s is %q, but must have the type %s; --help describes it", key, textOf(settings[key]), flag.Value.Type())
 		}
 	}
 	return nil

@@ -34,8 +34,12 @@ func (b *batcher[In, Out]) do(ctx context.Context, inputs []In, weight int) ([]O
 	case <-b.ctx.Done():
 		return nil, context.Cause(b.ctx)
 	}
-	<-request.done
-	return request.outputs, request.err
+	select {
+	case <-request.done:
+		return request.outputs, request.err
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
 }
 
 func (b *batcher[In, Out]) run() {

@@ -20,6 +20,8 @@ type follower struct {
 	// contact ends with an outage, and is replaced after it.
 	contact     context.Context
 	loseContact context.CancelCauseFunc
+	// isFull is what the log has last said about the quota.
+	isFull bool
 }
 
 func newFollower(ctx context.Context, head layout.Head) *follower {
@@ -67,6 +69,14 @@ func (n *Namespace) pollHead() error {
 		slog.Info("can read the namespace again")
 		f.contact, f.loseContact = context.WithCancelCause(n.ctx)
 	}
+
+	isFull := n.IsFull(f.head)
+	if isFull && !f.isFull {
+		slog.Error("the namespace is full, and refuses puts; delete keys and compact, or raise quota-backend-bytes", "bytes", f.head.UsedBytes())
+	} else if !isFull && f.isFull {
+		slog.Info("the namespace has space again", "bytes", f.head.UsedBytes())
+	}
+	f.isFull = isFull
 	return nil
 }
 

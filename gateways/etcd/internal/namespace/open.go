@@ -53,6 +53,9 @@ func create(ctx context.Context, records records, clusterID string) error {
 	}
 	if bytes == 0 {
 		_, err := records.commit(ctx, reading{}, layout.NewHead(clusterID), nil)
+		if err == nil {
+			slog.Warn("created an empty namespace", "prefix", records.prefix)
+		}
 		return err
 	}
 	// Another gateway may have created the namespace since the head was read.
@@ -76,7 +79,7 @@ func stepToJump(ctx context.Context, records records, base reading, clusterID st
 	}
 	head, err := records.commit(ctx, base, batch.Head(), batch.Writes())
 	if err == nil && head.ClusterID == clusterID {
-		slog.Warn("the namespace was restored; all earlier revisions are compacted", "from", base.Head.Revision, "to", head.Revision)
+		slog.Warn("revisions have jumped after a restore or an adoption; all earlier ones are compacted", "from", base.Head.Revision, "to", head.Revision)
 	}
 	return err
 }

@@ -2,6 +2,7 @@ package namespace
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"sync/atomic"
 
@@ -35,6 +36,8 @@ func (s *Supervisor) open(ctx context.Context, mayCreate bool) {
 	case err == nil:
 		head, _ := namespace.Head()
 		slog.Info("opened the namespace", "namespace", s.config.Name, "revision", head.Revision)
+	case before == nil && errors.Is(err, rushkv.ErrAccessDenied):
+		// The program exits with this error.
 	case ctx.Err() == nil && (before == nil || before.err == nil || before.err.Error() != err.Error()):
 		slog.Error("can't open the namespace", "namespace", s.config.Name, "error", err)
 	}

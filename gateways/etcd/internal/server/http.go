@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"log/slog"
 	"net"
 	"net/http"
@@ -15,14 +16,17 @@ import (
 	electiongw "go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb/gw"
 	lockgw "go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb/gw"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 
 	"github.com/rushkv/rushkv/gateways/etcd/internal/config"
 )
 
-// maxBodyBytes has room for the largest message in Base64.
-const maxBodyBytes = 2 * maxMessageBytes
+const (
+	// maxBodyBytes has room for the largest message in Base64.
+	maxBodyBytes = 2 * maxMessageBytes
+	// probeTimeout outlasts an election.
+	probeTimeout = 4 * time.Second
+)
 
 func newWebServer(routes http.Handler, listener Listener) *http.Server {
 	return &http.Server{
@@ -60,8 +64,8 @@ func (g *gateway) newMetricsRoutes() *http.ServeMux {
 	routes.HandleFunc("GET /health", g.serveHealth)
 	routes.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) { http.Error(w, "ok", http.StatusOK) })
 	routes.HandleFunc("GET /readyz", func(w http.ResponseWriter, r *http.Request) {
-		if _, _, err := g.head(r.Context()); err != nil {
-			http.Error(w, status.Convert(err).Message(), http.StatusServiceUnavailable)
+		if _, err := g.probe(r.Context()); err != nil {
+			http.Error(w, err.Error(), http.StatusServiceUnavailable)
 		} else {
 			http.Error(w, "ok", http.StatusOK)
 		}
@@ -104,11 +108,29 @@ type health struct {
 	Reason string `json:"reason"`
 }
 
+// probe returns the cause of a failure, for which calls only have the words of etcd.
+func (g *gateway) probe(ctx context.Context) (isFull bool, err error) {
+	n, err := g.supervisor.Current()
+	if err != nil {
+		return false, err
+	}
+	if err := context.Cause(n.Contact()); err != nil {
+		return false, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	head, err := n.Refresh(ctx)
+	if err != nil {
+		return false, fmt.Errorf("can't read from RushKV: %w", err)
+	}
+	return n.IsFull(head), nil
+}
+
 func (g *gateway) serveHealth(w http.ResponseWriter, r *http.Request) {
-	switch _, alarms, err := g.head(r.Context()); {
+	switch isFull, err := g.probe(r.Context()); {
 	case err != nil:
-		writeJSON(w, http.StatusServiceUnavailable, health{"false", status.Convert(err).Message()})
-	case len(alarms) > 0 && !slices.Contains(r.URL.Query()["exclude"], "NOSPACE"):
+		writeJSON(w, http.StatusServiceUnavailable, health{"false", err.Error()})
+	case isFull && !slices.Contains(r.URL.Query()["exclude"], "NOSPACE"):
 		writeJSON(w, http.StatusServiceUnavailable, health{"false", "ALARM NOSPACE"})
 	default:
 		writeJSON(w, http.StatusOK, health{Health: "true"})

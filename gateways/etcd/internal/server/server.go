@@ -5,12 +5,16 @@ import (
 	"context"
 	"crypto/tls"
 	"fmt"
+	"io"
+	"log/slog"
 	"net"
 	"net/http"
+	"strings"
 	"time"
 
 	"github.com/soheilhy/cmux"
 	"golang.org/x/net/netutil"
+	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/test/bufconn"
@@ -101,7 +105,7 @@ func Serve(until context.Context, config Config, supervisor *namespace.Superviso
 		// Only gRPC uses HTTP/2, which a browser can't start without the consent of TLS.
 		protocols := cmux.New(listener.secured())
 		protocols.SetReadTimeout(handshakeTimeout)
-		run(rpc.Serve, closableListener{protocols.Match(cmux.HTTP2())})
+		run(rpc.Serve, closableListener{protocols.Match(reportHandshake, cmux.HTTP2())})
 		web := newWebServer(routes, listener)
 		run(web.Serve, protocols.Match(cmux.Any()))
 		run(func(net.Listener) error { return protocols.Serve() }, listener)
@@ -130,6 +134,17 @@ func (l Listener) secured() net.Listener {
 	// Clients of gRPC only offer the second.
 	config.NextProtos = []string{"http/1.1", "h2"}
 	return tls.NewListener(limited, config)
+}
+
+// handshakeReports keeps a scanner from filling the log.
+var handshakeReports = rate.Sometimes{Interval: 10 * time.Second}
+
+// reportHandshake matches no protocol. It logs why TLS has failed, which the client is often not told.
+func reportHandshake(connection io.Reader) bool {
+	if _, err := connection.Read(make([]byte, 1)); err != nil && strings.Contains(err.Error(), "tls:") {
+		handshakeReports.Do(func() { slog.Warn("refused a connection", "error", err) })
+	}
+	return false
 }
 
 // drain lets the running calls finish. The process ends the others.
