@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	// maxCalls limits the calls, and separately the streams, which can stay idle for ever.
+	// maxCalls limits the streams of watchers, and separately all other calls. So idle watchers keep no lease from being renewed.
 	maxCalls = 16_384
 	// maxMessageBytes is etcd's, so a request that is a little too large gets etcd's error.
 	maxMessageBytes = 2 << 20
@@ -113,7 +113,11 @@ func (g *gateway) interceptStream(service any, stream grpc.ServerStream, info *g
 	if service == nil {
 		method = "unknown"
 	}
-	return g.admit(g.streams, method, func() error { return handle(service, admittingStream{stream, g.codec}) })
+	running := g.calls
+	if method == pb.Watch_Watch_FullMethodName {
+		running = g.watches
+	}
+	return g.admit(running, method, func() error { return handle(service, admittingStream{stream, g.codec}) })
 }
 
 // admit runs a call, unless there are too many.

@@ -59,8 +59,8 @@ type gateway struct {
 	metrics    *Metrics
 	// stopping ends the streams, for which a stop would otherwise wait.
 	stopping context.Context
-	// These have a token for each running call, and for each stream.
-	calls, streams chan struct{}
+	// These have a token for each stream of watchers, and for each other call.
+	watches, calls chan struct{}
 	codec          codec
 }
 
@@ -74,7 +74,7 @@ func Serve(until context.Context, config Config, supervisor *namespace.Superviso
 		metrics:    metrics,
 		stopping:   ctx,
 		calls:      make(chan struct{}, maxCalls),
-		streams:    make(chan struct{}, maxCalls),
+		watches:    make(chan struct{}, maxCalls),
 		codec:      newCodec(),
 	}
 	metrics.describe(g)
