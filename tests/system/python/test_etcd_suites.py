@@ -16,9 +16,10 @@ COMPILE_SECONDS = 1800
 
 def go_test(*words, seconds):
     variables = {"RUSHKV_ETCD": gateway_program(), "RUSHKV_BIN": str(binary("rushkv").parent)}
-    output = run([WITH_GO, "gateways/etcd/test", *words, "-v"], timeout=COMPILE_SECONDS + seconds, env=variables).stdout
-    print(output)
-    return output
+    done = run([WITH_GO, "gateways/etcd/test", *words, "-v"], timeout=COMPILE_SECONDS + seconds, env=variables, ok=None)
+    print(done.stdout, done.stderr)
+    assert done.returncode == 0, "the output has the failure"
+    return done.stdout
 
 
 def test_100_000_requests_get_the_responses_of_etcd():

@@ -94,6 +94,15 @@ func (s *Server) Log() string {
 	return string(text)
 }
 
+// Dump ends the process, and returns its log with the stacks of its goroutines.
+func (s *Server) Dump() string {
+	// These only fail because the process has exited.
+	_ = s.process.Process.Signal(syscall.SIGQUIT)
+	_ = s.process.Process.Signal(syscall.SIGCONT)
+	_ = s.process.Wait()
+	return s.Log()
+}
+
 // Pid returns the id of the running process.
 func (s *Server) Pid() int {
 	return s.process.Process.Pid

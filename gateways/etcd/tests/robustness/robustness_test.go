@@ -7,6 +7,8 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
+	"os"
+	"runtime/debug"
 	"sync"
 	"syscall"
 	"testing"
@@ -31,7 +33,11 @@ var (
 	cluster  = flag.String("cluster", "", "the URL of the cluster; by default, the test starts a node")
 )
 
-const faultsPerHistory = 4
+const (
+	faultsPerHistory = 4
+	// historyTimeout is shorter than the context of a history, after whose end etcd's watchers would spin until the memory is full.
+	historyTimeout = 2 * rig.Patience
+)
 
 var workloads = []struct {
 	name string
@@ -67,6 +73,7 @@ func checkHistory(t *testing.T, url, namespace string, workload traffic.Traffic)
 		gateways = append(gateways, gateway)
 		endpoints = append(endpoints, gateway.Address)
 	}
+	defer time.AfterFunc(historyTimeout, func() { abort(gateways) }).Stop()
 	clients := client.NewSet(identity.NewIDProvider(), time.Now())
 	defer clients.Close()
 	last := rig.Must(clients.NewClient(endpoints))
@@ -110,6 +117,15 @@ func checkHistory(t *testing.T, url, namespace string, workload traffic.Traffic)
 	require.Equal(t, validate.Success, result.Serializable.Status)
 	calls := traffic.CalculateStats(reports, 0, time.Since(clients.BaseTime()))
 	t.Logf("%d revisions, %d successful calls, %d failed calls", revision, calls.Successes, calls.Failures)
+}
+
+// abort ends the process with the stacks of the gateways and of the test.
+func abort(gateways []*rig.Server) {
+	for _, gateway := range gateways {
+		fmt.Fprintf(os.Stderr, "log of %s:\n%s\n", gateway.Address, gateway.Dump())
+	}
+	debug.SetTraceback("all")
+	panic("the history has not ended in time")
 }
 
 // startTraffic returns the function that stops it.
