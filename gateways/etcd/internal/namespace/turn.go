@@ -54,11 +54,12 @@ func (t *turn) isOurs(oldest []mvcc.Record, headVersion uint64) bool {
 	if t.ticket == "" || t.ticket < t.query().Start {
 		t.ticket = layout.TicketKey(headVersion, t.gateway)
 		t.renewedAt = time.Time{}
-	}
-	if t.renew() {
+		t.renew()
 		// The head has probably changed meanwhile.
 		return false
 	}
+	// This must not cause another read. On a slow link, the ticket would be due again after it.
+	t.renew()
 	if isFree || oldest[0].Key >= t.ticket {
 		return true
 	}
@@ -71,14 +72,13 @@ func (t *turn) isOurs(oldest []mvcc.Record, headVersion uint64) bool {
 	return false
 }
 
-// renew writes the ticket if it has one that is due, and reports that.
-func (t *turn) renew() bool {
+// renew writes the ticket if it has one that is due.
+func (t *turn) renew() {
 	if t.ticket == "" || time.Since(t.renewedAt) < ticketTTL/2 {
-		return false
+		return
 	}
 	_ = t.namespace.records.putExpiring(t.namespace.ctx, t.ticket, nil, ticketTTL)
 	t.renewedAt = time.Now()
-	return true
 }
 
 func (t *turn) noteConflict() {
