@@ -102,7 +102,17 @@ impl Peers {
     }
 
     /// Sends a request within the rights and the limits of `call`. `T` is the type that the request's variant names.
+    ///
+    /// # Errors
+    /// Returns [`Reason::ClusterRefused`], and sends nothing, if the cluster version does not allow the request yet.
     pub async fn call<T: Response>(&self, node: NodeId, request: &PeerRequest, call: &Call) -> Result<T> {
+        let (needed, version) = (request.needed_version(), self.view.cluster_version());
+        if needed > version {
+            let why = format!(
+                "the request needs cluster version {needed}, but the cluster is at version {version}"
+            );
+            return Err(Error::new(Reason::ClusterRefused, why));
+        }
         let properties = request.properties();
         let send = |allowance| self.send(node, request, properties, allowance, call);
         let Records::Allowance(queue) = properties.records else {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::codec::{decode, encode};
-use crate::error::{Error, Reason, Refusal, Result};
+use crate::error::{Error, Happened, Reason, Refusal, Result};
 use crate::kv::txn::steps::Answer;
 use crate::kv::{self, Record};
 use crate::proto::v1;
@@ -59,6 +59,20 @@ struct WireError {
     metadata: BTreeMap<String, String>,
     refusal: Option<Refusal>,
     partition: Option<PartitionId>,
+}
+
+/// Returns an error that every member of a cluster with this version can decode, and that says the same about a write.
+pub fn for_version(mut error: Error, version: u32) -> Error {
+    error.refusal = error.refusal.filter(|refusal| refusal.needed_version() <= version);
+    if error.reason.needed_version() > version {
+        let row = error.reason.row();
+        error.reason = match row.happened {
+            Happened::Unknown => Reason::OutcomeUnknown,
+            Happened::No if row.grpc == tonic::Code::Unavailable => Reason::Unavailable,
+            Happened::No => Reason::ClusterRefused,
+        };
+    }
+    error
 }
 
 /// Returns the reply with an encoded response, or with an error.

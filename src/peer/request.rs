@@ -1,7 +1,7 @@
 //! The requests between members. A new one takes a variant here, and a handler in `router/serve.rs`.
 //!
 //! Variants and fields are encoded by their position, and consecutive releases have to understand each other. So add
-//! variants at the end, and send them only from a new cluster version on.
+//! variants at the end, and give them a new cluster version in [`PeerRequest::needed_version`].
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::budget::{UserHash, work};
 use crate::error::Result;
 use crate::kv::txn::snapshot::Reading;
 use crate::kv::txn::steps::Step;
-use crate::kv::{Txn, Write};
+use crate::kv::{self, Txn, Write};
 use crate::limits::{
     BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, PARTITIONS_MAX, bounded_list, check_key, check_size,
 };
@@ -25,6 +25,7 @@ use crate::request::{
 };
 use crate::transport::Kind;
 use crate::types::{GroupId, PartitionId, ReplicaId};
+use crate::version::FIRST_VERSION;
 
 /// What precedes each request. The timeout travels outside, because it shrinks while the request waits to be sent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -210,6 +211,45 @@ impl PeerRequest {
             Self::Node(NodeRequest::Scrub | NodeRequest::Compact) => {
                 row(Read, Batch, any, Records::None, Waits)
             }
+        }
+    }
+
+    /// Returns the lowest cluster version at which every member understands the request, and its sender the response.
+    /// [`Peers::call`](super::Peers::call) sends it only from then on.
+    pub fn needed_version(&self) -> u32 {
+        match self {
+            Self::Write { write, .. } => kv::needed_version(write),
+            Self::Txn { txn, .. } => kv::needed_version_of(txn),
+            Self::Step { step, .. } => match step {
+                Step::Prepare(prepare) => kv::needed_version_of(&prepare.slice),
+                Step::Open(open) => match &open.reading {
+                    Reading::Slice(slice) => kv::needed_version_of(slice),
+                    Reading::Pin(_) | Reading::State => FIRST_VERSION,
+                },
+                Step::Finish(_) | Step::Ask(_) | Step::Validate(_) | Step::Poll(_) | Step::Release(_) => {
+                    FIRST_VERSION
+                }
+            },
+            // The proposer has checked the version of the command before it encoded it.
+            Self::Propose { .. } => FIRST_VERSION,
+            Self::Get { .. }
+            | Self::Scan { .. }
+            | Self::Feed(_)
+            | Self::Backfill(_)
+            | Self::State { .. }
+            | Self::Membership(_)
+            | Self::KeepSnapshot(_)
+            | Self::GetPinned { .. }
+            | Self::CloseSnapshot(_)
+            | Self::Node(
+                NodeRequest::Describe
+                | NodeRequest::HashAt { .. }
+                | NodeRequest::Compare(_)
+                | NodeRequest::Scrub
+                | NodeRequest::Compact
+                | NodeRequest::Usage
+                | NodeRequest::Top,
+            ) => FIRST_VERSION,
         }
     }
 

@@ -3,7 +3,7 @@
 use rushkv_protocol::Etag;
 use rushkv_protocol::txn::Op;
 
-use super::reply::to_reply;
+use super::reply::{for_version, to_reply};
 use super::*;
 use crate::budget::work::Kind;
 use crate::codec::{assert_each_variant, hex_lines};
@@ -59,6 +59,28 @@ fn the_format_of_replies_never_changes() {
     error.partition = Some(PartitionId(4));
     replies.extend(refusals.map(|refusal| round_trip::<()>(Err(error.clone().because(refusal)))));
     insta::assert_snapshot!(hex_lines(&replies));
+}
+
+#[test]
+fn an_older_cluster_gets_errors_that_say_the_same_about_a_write() {
+    let newest = crate::meta::supported_version();
+    for row in crate::error::TABLE {
+        let error = Error::new(row.reason, "m").because(Refusal::Locked);
+        let current = for_version(error.clone(), newest);
+        assert_eq!((current.reason, current.refusal), (error.reason, error.refusal));
+        let older = for_version(error, row.reason.needed_version() - 1);
+        assert_eq!(
+            (older.reason.row().happened, older.message.as_str()),
+            (row.happened, "m"),
+            "{}",
+            row.name
+        );
+        assert!(
+            [Reason::OutcomeUnknown, Reason::Unavailable, Reason::ClusterRefused].contains(&older.reason)
+        );
+    }
+    let locked = Error::new(Reason::Unavailable, "m").because(Refusal::Locked);
+    assert_eq!(for_version(locked, Refusal::Locked.needed_version() - 1).refusal, None);
 }
 
 /// Larger than the allowance of a first attempt.

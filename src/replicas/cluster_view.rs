@@ -93,6 +93,11 @@ impl ClusterView {
         self.cluster.borrow().clone()
     }
 
+    /// Returns a cluster version that every member supports. It may have been raised since.
+    pub(crate) fn cluster_version(&self) -> u32 {
+        self.cluster.borrow().as_ref().map_or(meta::FIRST_VERSION, |cluster| cluster.state.version)
+    }
+
     /// Returns the cluster, or an error if this node does not belong to one yet.
     pub(crate) fn require_cluster(&self) -> Result<Arc<Cluster>> {
         self.cluster().ok_or_else(|| {

@@ -19,7 +19,7 @@ use crate::error::{Result, invalid};
 use crate::kv::txn::response_bytes;
 use crate::kv::{self, Record, Txn};
 use crate::limits::{MESSAGE_BYTES_MAX, OPERATION_BYTES, TXN_BYTES};
-use crate::peer::reply::Response;
+use crate::peer::reply::{Response, for_version};
 use crate::peer::{Header, NodeRequest, PeerRequest, Properties, Records, Shutdown};
 use crate::proto::v1::TxnResponse;
 use crate::request::{Attempt, Consistency, Deadline};
@@ -46,6 +46,18 @@ impl PeerService {
     /// Checks the cluster, the user, the deadline and the allowance of an encoded request, and runs it within the share of
     /// its user. Returns the encoded response, and its memory, which the caller keeps until it has been sent.
     pub async fn serve(
+        &self,
+        message: Bytes,
+        connection: &Share,
+        deadlines: Deadlines,
+        waits: Arc<Waits>,
+        node: &dyn NodeHandler,
+    ) -> Result<(Bytes, Grant)> {
+        let served = self.check_and_run(message, connection, deadlines, waits, node).await;
+        served.map_err(|error| for_version(error, self.router.view.cluster_version()))
+    }
+
+    async fn check_and_run(
         &self,
         message: Bytes,
         connection: &Share,

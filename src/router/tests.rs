@@ -64,8 +64,8 @@ async fn run_while_moved<T>(replica: &Replica, metrics: &Registry, call: impl Fu
 }
 
 /// Starts a single node with two partitions, and waits until it is ready.
-pub(crate) async fn start(dir: &Path, metrics: &Registry) -> Arc<Node> {
-    let options = Options {
+pub(crate) fn options(dir: &Path) -> Options {
+    Options {
         name: "node1".into(),
         advertise_addr: "localhost:8080".into(),
         peers: Vec::new(),
@@ -85,8 +85,11 @@ pub(crate) async fn start(dir: &Path, metrics: &Registry) -> Arc<Node> {
         },
         disk_reserve_bytes: 0,
         security: Security::default(),
-    };
-    let node = Node::open(options, metrics).await.unwrap();
+    }
+}
+
+pub(crate) async fn start(dir: &Path, metrics: &Registry) -> Arc<Node> {
+    let node = Node::open(options(dir), metrics).await.unwrap();
     let deadline = soon();
     while !node.status.problems().is_empty() {
         assert!(Instant::now() < deadline, "{:?}", node.status.problems());
@@ -122,9 +125,15 @@ async fn commands_that_need_a_newer_cluster_version_are_rejected() {
         .propose_local(group, kv::encode_command(&kv::Command::ComputeHash), None, &Call::internal(soon()))
         .await
         .unwrap_err();
-    for error in [written, in_batch, proposed] {
+    let describe = crate::peer::PeerRequest::Node(crate::peer::NodeRequest::Describe);
+    let sent = node.router.peers.ask::<()>(crate::types::NodeId(2), describe, soon()).await.unwrap_err();
+    let share = crate::budget::fair_share::tests::pools(1 << 20).share(None, None);
+    let deadlines = crate::budget::deadline::Deadlines::new(Instant::now(), Duration::from_secs(20));
+    let served = node.peer_service.serve(Bytes::new(), &share, deadlines, Arc::default(), &*node).await;
+    assert_eq!(served.unwrap_err().reason, Reason::ClusterRefused, "version 1 has no INVALID_ARGUMENT");
+    for error in [written, in_batch, proposed, sent] {
         assert_eq!(error.reason, Reason::ClusterRefused, "{error}");
-        assert!(error.message.contains("this needs cluster version 2"), "{error}");
+        assert!(error.message.contains("needs cluster version 2"), "{error}");
     }
     node.view.cluster.send_replace(Some(cluster));
     drop(lock);

@@ -23,12 +23,12 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::handshake::name;
+use super::handshake::{PROTOCOL_MIN, name};
 use super::metrics::Outgoing;
 use super::options::Options;
 use crate::limits::{PEER_FRAME_BYTES, PEER_FRAME_MESSAGES_MAX, PEER_MESSAGE_BYTES_MAX};
 use crate::proto::v1;
-use crate::raft::{CarrierError, Class, Route};
+use crate::raft::{CarrierError, Class, Route, needed_protocol};
 use crate::types::{GroupId, NodeId, ReplicaId};
 
 type SendResult = Result<Bytes, CarrierError>;
@@ -79,7 +79,8 @@ struct State {
 enum Phase {
     /// The first connection is being established. A limited number of messages may wait for it.
     First,
-    Up,
+    /// The nodes have agreed on this version of the protocol.
+    Up(u32),
     /// There is no connection, for the given reason.
     Down(String),
     /// The link is permanently closed, for the given reason.
@@ -131,6 +132,12 @@ impl Link {
             return Box::pin(std::future::ready(Err(CarrierError::Refused(why))));
         }
         let mut state = self.state();
+        // The queue is emptied when a connection ends, so a message never waits for one with an older protocol.
+        let protocol = if let Phase::Up(protocol) = state.phase { protocol } else { PROTOCOL_MIN };
+        if needed_protocol(&message) > protocol {
+            let why = format!("the message needs a newer protocol than version {protocol}");
+            return Box::pin(std::future::ready(Err(self.unreachable(&why))));
+        }
         if let Err(why) = self.check_capacity(&state, len) {
             let down = matches!(state.phase, Phase::Down(_));
             drop(state);
@@ -164,7 +171,7 @@ impl Link {
         let messages_max = match &state.phase {
             Phase::Down(why) | Phase::Closed(why) => return Err(why.clone()),
             Phase::First => self.options.first_messages_max,
-            Phase::Up => self.options.queue_messages_max,
+            Phase::Up(_) => self.options.queue_messages_max,
         };
         let bytes_max = self.options.queue_bytes_max(self.class);
         let (messages, bytes) = (state.queue.len(), state.queue_bytes);
@@ -218,12 +225,12 @@ impl Link {
 
     /// Marks the link as connected and starts to send the queued messages. Call this method when the handshake of
     /// `session` has succeeded.
-    pub(super) fn up(&self, session: u64) {
+    pub(super) fn up(&self, session: u64, protocol: u32) {
         let mut state = self.state();
         if state.session != session || matches!(state.phase, Phase::Closed(_)) {
             return;
         }
-        state.phase = Phase::Up;
+        state.phase = Phase::Up(protocol);
         state.unanswered = state.queue.len();
         state.progress = Instant::now();
         self.metrics.connected.set(1);
@@ -236,7 +243,7 @@ impl Link {
     }
 
     pub(super) fn is_up(&self) -> bool {
-        matches!(self.state().phase, Phase::Up)
+        matches!(self.state().phase, Phase::Up(_))
     }
 
     /// Marks the link as disconnected, and returns an error to all callers.
@@ -328,7 +335,7 @@ impl Link {
         if state.session != session {
             return Poll::Ready(None);
         }
-        if !matches!(state.phase, Phase::Up) || state.queue.is_empty() {
+        if !matches!(state.phase, Phase::Up(_)) || state.queue.is_empty() {
             match &mut state.frame_waker {
                 Some(frame_waker) => frame_waker.clone_from(cx.waker()),
                 none => *none = Some(cx.waker().clone()),

@@ -64,7 +64,7 @@ pub(super) async fn run(link: Arc<Link>, target: Arc<Target>) {
         match attempt {
             Ok(opened) => {
                 target.accepted(&link);
-                link.up(session);
+                link.up(session, opened.protocol);
                 if link.class == Class::Append {
                     target.reached.send_modify(|reached| *reached.entry(link.peer).or_default() += 1);
                 }
@@ -163,6 +163,7 @@ impl fmt::Display for Failure {
 /// A connection whose handshake has succeeded.
 struct Session {
     number: u64,
+    protocol: u32,
     peer: PeerRun,
     answers: Streaming<v1::Frame>,
     /// Closes the connection when the session is dropped.
@@ -204,19 +205,19 @@ impl Session {
                 frame.and_then(|frame| Some((frame.handshake?, frame.users_revision))).ok_or_else(|| {
                     Failure::Failed("the peer did not respond to the handshake".to_string())
                 })?;
-            handshake::check_answer(me, link.peer, link.class, &theirs)
+            let accepted = handshake::check_answer(me, link.peer, link.class, &theirs)
                 .map_err(|refusal| Failure::Refused(refusal.to_string()))?;
             let peer = target
                 .lineage
                 .connected(link.peer, &theirs.greeting)
                 .map_err(|refused| Failure::Refused(refused.to_string()))?;
             target.users_revision.report(revision);
-            Ok((peer, answers))
+            Ok((accepted.protocol, peer, answers))
         };
-        let (peer, answers) = tokio::time::timeout(options.handshake_timeout, shake)
+        let (protocol, peer, answers) = tokio::time::timeout(options.handshake_timeout, shake)
             .await
             .map_err(|_| late("no response to the handshake", options.handshake_timeout))??;
-        Ok(Session { number, peer, answers, _close_guard: close_guard })
+        Ok(Session { number, protocol, peer, answers, _close_guard: close_guard })
     }
 
     /// Passes responses to their callers until the connection breaks. Returns the reason why it broke.

@@ -57,7 +57,7 @@ pub use group::status::{Changes, Role, Status};
 pub use group::{Group, OpenError, ProposeError, ReadError};
 pub use metrics::Metrics;
 pub use network::carrier::{Carrier, CarrierError, Class, Inbox, NoPeers, Route};
-pub use network::message::encode_report_request;
+pub use network::message::{encode_report_request, needed_protocol};
 pub use network::snapshot_send::Transfer;
 pub use procedure::{Overlay, Procedure};
 pub use recovery::{Survivor, become_only_voter, forget, load, survivors};

@@ -36,7 +36,6 @@ use crate::replicas::requests::LEADER;
 use crate::replicas::{ClusterView, Commit, Replicas, refused};
 use crate::request::{Attempt, Deadline, Routed};
 use crate::types::{NodeId, PartitionId};
-use crate::version::FIRST_VERSION;
 use crate::waits::Wait;
 
 /// Routes transactions, and coordinates those whose home this node leads.
@@ -85,7 +84,7 @@ impl Transactions {
     }
 
     pub(super) async fn locate_txn(&self, txn: &Txn, key: &[u8], deadline: Deadline) -> Result<PartitionId> {
-        let version = txn.writes().map(kv::needed_version).max().unwrap_or(FIRST_VERSION);
+        let version = kv::needed_version_of(&txn);
         Ok(self
             .metadata
             .cluster_at_version(version, deadline)

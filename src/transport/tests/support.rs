@@ -102,13 +102,13 @@ impl Recorder {
     pub(super) fn numbers(&self, class: Class) -> Vec<u64> {
         let received = self.received.lock();
         let of_class = received.iter().filter(|(_, of, _)| *of == class);
-        of_class.map(|(_, _, body)| u64::from_le_bytes(body[..8].try_into().unwrap())).collect()
+        of_class.map(|(_, _, body)| u64::from_be_bytes(body[..8].try_into().unwrap())).collect()
     }
 }
 
 /// Returns a message of `len` bytes that contains a number.
 pub(super) fn number(number: u64, len: usize) -> Bytes {
-    let mut body = number.to_le_bytes().to_vec();
+    let mut body = number.to_be_bytes().to_vec();
     body.resize(len.max(8), 0);
     body.into()
 }

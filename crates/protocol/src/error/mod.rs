@@ -4,6 +4,8 @@
 //! the meaning and a hint for each reason. The server, the client, the command-line tools and the documentation all use
 //! this table.
 
+#[cfg(feature = "server")]
+mod versions;
 mod wire;
 
 use std::borrow::Cow;

@@ -40,6 +40,15 @@ const SNAPSHOT_END: u8 = 7;
 const CONFIRM: u8 = 8;
 const REPORT: u8 = 9;
 
+/// Returns the lowest version of the protocol between nodes that has this encoded request. A carrier sends it only to a node
+/// that speaks that version.
+pub fn needed_protocol(request: &[u8]) -> u32 {
+    match request {
+        [VERSION, kind, ..] if *kind > REPORT => 3,
+        _ => 2,
+    }
+}
+
 pub(crate) type Append = AppendEntriesRequest<TypeConfig>;
 
 /// A request from one replica to another.

@@ -27,7 +27,6 @@ pub mod txn;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
-use rushkv_base::dev_build;
 use rushkv_base::version::FIRST_VERSION;
 
 pub use assignment::Assignment;
@@ -157,8 +156,12 @@ impl Command {
 
 /// Returns the lowest cluster version that allows a write.
 pub fn needed_version(write: &Write) -> u32 {
-    let is_next_feature = dev_build::needs_next_release(&write.key);
-    write.action.properties().cluster_version + u32::from(is_next_feature)
+    write.action.properties().cluster_version
+}
+
+/// Returns the lowest cluster version that allows a transaction.
+pub fn needed_version_of(txn: &Txn) -> u32 {
+    txn.writes().map(needed_version).max().unwrap_or(FIRST_VERSION)
 }
 
 /// The hash of a replica's records at a log index.
