@@ -43,6 +43,8 @@ pub mod cluster;
 pub mod compaction;
 pub mod integrity;
 
+mod migration;
+
 pub mod node;
 
 // The configuration, the servers and the daemon process.

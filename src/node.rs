@@ -54,7 +54,7 @@ use crate::supervisor::Supervisor;
 use crate::tls::{self, Tls};
 use crate::transport::{self, Transport};
 use crate::types::{GroupId, LogKey};
-use crate::{disk, meta, raft, wal};
+use crate::{disk, meta, migration, raft, wal};
 
 /// Returns whether the node with this data directory is a member of a cluster, or has agreed to become one. Also
 /// returns true if one of its files can't be read.
@@ -424,10 +424,11 @@ async fn transfer_leaderships(group: &raft::Group, deadline: Deadline) {
 }
 
 fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredState> {
-    let mut data_dir = DataDir::open(&options.data_dir, options.engine).map_err(|error| match error {
-        crate::storage::Error::Incompatible(why) => mismatch(why),
-        error => refused(error),
-    })?;
+    let mut data_dir =
+        DataDir::open_to_migrate(&options.data_dir, options.engine).map_err(|error| match error {
+            crate::storage::Error::Incompatible(why) => mismatch(why),
+            error => refused(error),
+        })?;
     let join_intent = JOINING.read(data_dir.path()).map_err(refused)?;
     if let Some(join_intent) =
         join_intent.as_ref().filter(|join_intent| join_intent.left_disk_id == data_dir.disk_id())
@@ -443,7 +444,6 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
         };
         data_dir = emptied.map_err(refused)?;
     }
-    let data_dir = Arc::new(data_dir);
     recovery::refuse_interrupted(data_dir.path()).map_err(refused)?;
     let identity = match Identity::read(data_dir.path()).map_err(refused)? {
         Some(identity) => {
@@ -478,6 +478,8 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
             dir.display()
         )));
     }
+    migration::run(&mut data_dir, options)?;
+    let data_dir = Arc::new(data_dir);
     let engine = rebuild_engine::check_engine(&data_dir)?;
     // The log is checked while it is opened, also before anything changes. From then on, the node writes to the directory.
     let started = Instant::now();

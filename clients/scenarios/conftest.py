@@ -16,8 +16,7 @@ def start_driver():
 
     yield start
     for driver in drivers:
-        driver.process.kill()
-        driver.process.wait()
+        driver.close()
 
 
 # The Python library binds the Rust client, so the quick tests cover that, too.

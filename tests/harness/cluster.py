@@ -8,7 +8,7 @@ import signal
 from .commands import WAIT_MAX, Failed, free_port, poll, temporary_directory
 from .node import Node
 from .processes import freeze
-from .programs import cli, ctl
+from .programs import binary, cli, ctl
 from .proxy import Proxy
 
 
@@ -22,10 +22,12 @@ def single_node(*settings, **options):
 class Cluster:
     """A context manager. The nodes node1, node2, ... serve during the block, and are removed at its end.
 
-    With `behind_proxy`, clients can only reach the first node through `proxy`. The other arguments are those of `Node`.
+    With `behind_proxy`, clients can only reach the first node through `proxy`. `tools` returns the path of
+    rushkvctl and rushkv-cli by name, and can change. The other arguments are those of `Node`.
     """
 
-    def __init__(self, count, *settings, behind_proxy=False, **options):
+    def __init__(self, count, *settings, behind_proxy=False, tools=binary, **options):
+        self.tools = tools
         self.nodes, self.proxy, self.scratch = [], None, None
         self._count, self._settings, self._options = count, list(settings), options
         self._is_behind_proxy = behind_proxy
@@ -51,13 +53,13 @@ class Cluster:
         for node in self.nodes:
             node.await_ready()
 
-    def _start_node(self, port, peers):
+    def _start_node(self, port, peers, **options):
         name = f"node{len(self.nodes) + 1}"
         advertised = self.proxy.port if self.proxy and port == self.proxy.target else port
         settings = [f"advertise_addr=127.0.0.1:{advertised}", *self._settings]
         if peers:
             settings.append("peers=" + ",".join(f"127.0.0.1:{peer}" for peer in peers))
-        node = Node(self.scratch / name, *settings, name=name, port=port, **self._options)
+        node = Node(self.scratch / name, *settings, name=name, port=port, **(self._options | options))
         self.nodes.append(node)
         self._cleanup.callback(node.stop)
         node.start()
@@ -73,11 +75,11 @@ class Cluster:
 
     def ctl(self, *words, **options):
         """Run rushkvctl as an administrator."""
-        return ctl("-s", self.running()[-1].socket, *words, timeout=5 * WAIT_MAX, **options)
+        return ctl("-s", self.running()[-1].socket, *words, tools=self.tools, timeout=5 * WAIT_MAX, **options)
 
     def cli(self, *words, **options):
         """Run rushkv-cli as an administrator, past the proxy."""
-        return cli("-s", self.running()[-1].socket, "--timeout", f"{WAIT_MAX}s", *words, **options)
+        return cli("-s", self.running()[-1].socket, "--timeout", f"{WAIT_MAX}s", *words, tools=self.tools, **options)
 
     def ask(self, *words):
         """Return the result of a command of rushkvctl."""
@@ -113,9 +115,15 @@ class Cluster:
             for at in indexes:
                 self.nodes[at].process.send_signal(signal.SIGCONT)
 
+    def add_node(self, **options):
+        """Let a node join, and return it. The options replace those of the cluster."""
+        node = self._start_node(free_port(), [self.running()[-1].port], **options)
+        node.await_ready()
+        return node
+
     def replace(self, at):
         """Add a node at a new address, and remove the old one."""
-        self._start_node(free_port(), [self.running()[-1].port]).await_ready()
+        self.add_node()
         self.ctl("cluster", "leave", self.nodes[at].name, "--yes", "--wait")
         self.nodes[at].kill()
 
@@ -136,12 +144,12 @@ class SecuredCluster(Cluster):
 
     def _bootstrap(self):
         secret, self.ca_file, token_file = (self.scratch / name for name in ("secret", "ca.pem", "token"))
-        ctl("secret", "generate", secret)
+        ctl("secret", "generate", secret, tools=self.tools)
         self._settings.append(f"security.secret_file={secret}")
         super()._bootstrap()
         user = self.add_user("app", *self._rules)
         self.url, self.token = user["url"], user["token"]
-        self.ca_file.write_text(ctl("secret", "ca", secret).stdout)
+        self.ca_file.write_text(ctl("secret", "ca", secret, tools=self.tools).stdout)
         token_file.write_text(self.token)
         self.files = {"RUSHKV_CA_FILE": str(self.ca_file), "RUSHKV_TOKEN_FILE": str(token_file)}
 

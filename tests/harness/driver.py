@@ -24,15 +24,14 @@ class Failure(Exception):
 
 
 class Driver:
-    """One client in a process of its own. Any thread can use it."""
+    """One client in a process of its own. Any thread can use it. With a `release`, it has the library of that one."""
 
-    def __init__(self, library, url, **variables):
-        if not os.path.exists(DRIVERS[library][0]):
+    def __init__(self, library, url, release=None, **variables):
+        if not release and not os.path.exists(DRIVERS[library][0]):
             raise Failed(f"{DRIVERS[library][0]} does not exist; run make test-clients QUICK=1")
         env = {**os.environ, "RUSHKV_URL": url, **variables}
-        self.process = subprocess.Popen(
-            DRIVERS[library], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env
-        )
+        command = release.driver(library) if release else DRIVERS[library]
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env)
         self.numbers, self.waiting, self.writing = itertools.count(), {}, threading.Lock()
         threading.Thread(target=self.read, daemon=True).start()
 
@@ -69,6 +68,10 @@ class Driver:
         handle = next(self.numbers)
         self.call(op, handle=handle, **fields)
         return handle
+
+    def close(self):
+        self.process.kill()
+        self.process.wait()
 
     def resident_bytes(self):
         with open(f"/proc/{self.process.pid}/statm", encoding="ascii") as pages:

@@ -6,7 +6,6 @@ import signal
 import subprocess
 
 from .commands import Failed
-from .programs import binary
 
 
 class CheckedLoad:
@@ -15,7 +14,7 @@ class CheckedLoad:
     def __init__(self, cluster, prefix, **env):
         words = ["-o", "json", "bench", "--check", "--duration", "30m", "--clients", "4", "--prefix", prefix]
         self.process = subprocess.Popen(
-            [binary("rushkv-cli"), "--server", cluster.servers, *words],
+            [cluster.tools("rushkv-cli"), "--server", cluster.servers, *words],
             env={**os.environ, **env},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

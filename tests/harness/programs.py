@@ -17,12 +17,12 @@ def binary(name):
     return path
 
 
-def ctl(*words, **options):
-    return run([binary("rushkvctl"), *words], **options)
+def ctl(*words, tools=binary, **options):
+    return run([tools("rushkvctl"), *words], **options)
 
 
-def cli(*words, **options):
-    return run([binary("rushkv-cli"), *words], **options)
+def cli(*words, tools=binary, **options):
+    return run([tools("rushkv-cli"), *words], **options)
 
 
 def package(suffix):

@@ -12,7 +12,7 @@ _USER_CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home
 CACHE = pathlib.Path(os.environ.get("CACHE") or _USER_CACHE / "rushkv")
 
 
-def _installed(kind, specification, install):
+def installed(kind, specification, install):
     """Return the directory for a specification. Unless an earlier call has completed it, call `install` with it."""
     directory = CACHE / f"{kind}-{hashlib.sha256(specification.encode()).hexdigest()[:8]}"
     if not (directory / "complete").exists():
@@ -30,7 +30,7 @@ def conda_environment(*packages):
             ["micromamba", "create", "--yes", "--prefix", directory, "--channel", "conda-forge", *packages], timeout=900
         )
 
-    return _installed("conda", " ".join(packages), install)
+    return installed("conda", " ".join(packages), install)
 
 
 def python_environment(*packages):
@@ -40,7 +40,7 @@ def python_environment(*packages):
         run([sys.executable, "-m", "venv", directory], timeout=300)
         run([directory / "bin/pip", "install", "--quiet", *packages], timeout=900)
 
-    return _installed("python", " ".join(packages), install)
+    return installed("python", " ".join(packages), install)
 
 
 def node_modules(project):
@@ -53,4 +53,4 @@ def node_modules(project):
         run(["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"], cwd=directory, timeout=400)
 
     specification = (project / "package-lock.json").read_text() + run(["node", "--version"]).stdout
-    return _installed("node", specification, install) / "node_modules"
+    return installed("node", specification, install) / "node_modules"

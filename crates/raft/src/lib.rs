@@ -22,6 +22,7 @@
 //! | move a replica | [`Group::add_learner`], [`Group::change_voters`], [`Group::remove`] |
 //! | stop or delete a replica | [`Group::shutdown`], [`Group::destroy`] |
 //! | recover without a majority | [`survivors`], [`become_only_voter`] |
+//! | convert stored data | [`migration`] |
 //!
 //! The tests run whole groups within one process: `tests/cluster.rs` connects their replicas without sockets.
 
@@ -34,6 +35,7 @@ mod gate;
 mod group;
 mod log;
 mod metrics;
+pub mod migration;
 mod network;
 mod procedure;
 mod recovery;

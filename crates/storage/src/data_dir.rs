@@ -3,6 +3,9 @@
 //! `docs/internals/formats/data-dir.md` describes the layout. This module manages the top-level files and knows the
 //! names of the subdirectories. The contents of `wal/` and `engine/` are managed by their own modules.
 
+mod migration;
+mod version_file;
+
 use std::fmt::Write as _;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read as _, Seek as _, Write as _};
@@ -13,9 +16,10 @@ use rushkv_base::{crash_point, disk};
 use rustix::fs::{FlockOperation, flock, statvfs};
 
 use super::{Error, Kind, Options, Result, engine_dir};
-
-/// The version of the directory layout that this program writes, and the newest one that it can read.
-pub const FORMAT_VERSION: u32 = 19;
+use migration::MIGRATION;
+pub use migration::Staged;
+pub use version_file::{FORMAT_VERSION, FORMATS};
+use version_file::{Format, format_text, migration_target, parse};
 
 /// Name of the file that identifies the directory and its format.
 const VERSION: &str = "VERSION";
@@ -36,7 +40,7 @@ const ENGINE: &str = "engine";
 const ENGINE_NEW: &str = "engine.new";
 /// Directory of the corrupted engine after it has been replaced.
 const ENGINE_OLD: &str = "engine.old";
-const SUBDIRECTORIES: [&str; 4] = [ENGINE, ENGINE_NEW, ENGINE_OLD, WAL];
+const SUBDIRECTORIES: [&str; 5] = [ENGINE, ENGINE_NEW, ENGINE_OLD, WAL, MIGRATION];
 /// Start of the name of a subdirectory with data that was set aside. The old disk id follows.
 const ASIDE_PREFIX: &str = "removed-";
 /// Files that are useless without the subdirectories and are deleted along with them. Most of these files belong to
@@ -44,12 +48,17 @@ const ASIDE_PREFIX: &str = "removed-";
 const OTHER_FILES: [&str; 9] =
     [CLEAN, "IDENTITY", "BOOTSTRAP", "FENCE", "FEED", "LINEAGE", "committed", "checkpoint", "witnessed"];
 
+/// Hint for a directory that only the start of a node can open.
+const MIGRATE: &str =
+    "start the node once with this rushkv, which migrates it; see docs/operations/upgrade.md";
+
 /// A data directory that is locked by this process until the value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     engine: Kind,
     disk_id: String,
+    format: u32,
     /// The open file holds the lock.
     _lock: File,
 }
@@ -64,15 +73,33 @@ impl DataDir {
     /// [`Error::Incompatible`] if it was written with another engine or in another format. [`Error::Corrupt`] if the file
     /// `VERSION` is corrupted.
     pub fn open(path: &Path, engine: Kind) -> Result<DataDir> {
+        let dir = DataDir::open_to_migrate(path, engine)?;
+        if dir.format < FORMAT_VERSION {
+            return Err(dir.context().incompatible(format_args!("has format {}; {MIGRATE}", dir.format)));
+        }
+        Ok(dir)
+    }
+
+    /// Like [`DataDir::open`], but accepts each of [`FORMATS`]. Both finish a migration that was interrupted after its commit.
+    pub fn open_to_migrate(path: &Path, engine: Kind) -> Result<DataDir> {
         let context = Context { path, engine };
         disk::create_dir_all(path).map_err(|error| context.io("creating it", error))?;
         context.refuse_foreign()?;
         let lock = context.lock()?;
-        let disk_id = match read(&path.join(VERSION)).map_err(|error| context.io("reading VERSION", error))? {
-            Some(text) => context.check_format(&text)?,
-            None => context.create()?,
-        };
-        Ok(DataDir { path: path.to_path_buf(), engine, disk_id, _lock: lock })
+        let (format, disk_id) =
+            match read(&path.join(VERSION)).map_err(|error| context.io("reading VERSION", error))? {
+                Some(text) => context.check_format(&text)?,
+                None => (FORMAT_VERSION, context.create()?),
+            };
+        let mut dir = DataDir { path: path.to_path_buf(), engine, disk_id, format, _lock: lock };
+        match migration_target(format) {
+            Some(to) => {
+                tracing::info!(to, "finishing the interrupted migration of the data directory");
+                dir.finish_migration(to)?;
+            }
+            None => dir.discard_migration()?,
+        }
+        Ok(dir)
     }
 
     /// Opens an existing directory like [`DataDir::open`], with the engine that wrote it. Never creates a directory.
@@ -121,12 +148,19 @@ impl DataDir {
         let is_sled = ["db", "conf"].iter().any(|name| path.join(ENGINE).join(name).exists());
         let engine = if is_sled { Kind::Sled } else { Kind::Fjall };
         let format = read(&path.join(VERSION)).ok().flatten().and_then(|text| parse(&text).ok());
-        match format.filter(|format| format.checksum_matches && format.version != FORMAT_VERSION) {
-            Some(Format { version, .. }) => Err(Context { path, engine }.refused(format_args!(
-                "has format {version}, but this rushkv reads {FORMAT_VERSION}; use the version that wrote it"
-            ))),
-            None => Ok(engine),
-        }
+        let Some(Format { version, checksum_matches: true, .. }) = format else { return Ok(engine) };
+        let hint = match FORMATS.contains(&version) {
+            true if version >= FORMAT_VERSION => return Ok(engine),
+            false if migration_target(version).is_some() => MIGRATE,
+            _ => "use the version that wrote it",
+        };
+        Err(Context { path, engine }
+            .refused(format_args!("has format {version}, but this rushkv reads {FORMAT_VERSION}; {hint}")))
+    }
+
+    /// Returns one of [`FORMATS`].
+    pub fn format(&self) -> u32 {
+        self.format
     }
 
     pub fn path(&self) -> &Path {
@@ -237,7 +271,7 @@ impl DataDir {
         disk::sync_dir(&path).map_err(|error| context.io("syncing it", error))?;
         crash_point::reached("data-dir.version-removed");
         let disk_id = context.create()?;
-        Ok(DataDir { path, engine, disk_id, _lock })
+        Ok(DataDir { path, engine, disk_id, format: FORMAT_VERSION, _lock })
     }
 
     /// Returns the subdirectory to which [`DataDir::set_aside`] moves the data.
@@ -249,7 +283,7 @@ impl DataDir {
     /// inside this directory, because its parent may be on another disk, or read-only.
     pub fn set_aside(self) -> Result<DataDir> {
         let aside = self.aside_dir();
-        let DataDir { path, engine, disk_id, _lock } = self;
+        let DataDir { path, engine, disk_id, _lock, .. } = self;
         let context = Context { path: &path, engine };
         disk::create_dir_all(&aside)
             .and_then(|()| disk::write_atomic(&path.join(CREATING), disk_id.as_bytes()))
@@ -258,7 +292,7 @@ impl DataDir {
             .map_err(|error| context.io("setting its data aside", error))?;
         crash_point::reached("data-dir.version-set-aside");
         let disk_id = context.create()?;
-        Ok(DataDir { path, engine, disk_id, _lock })
+        Ok(DataDir { path, engine, disk_id, format: FORMAT_VERSION, _lock })
     }
 
     /// Returns the free space of the directory's file system, in bytes.
@@ -419,7 +453,7 @@ impl Context<'_> {
             let _ = write!(text, "{byte:02x}");
             text
         });
-        let text = format_text(self.engine, &disk_id);
+        let text = format_text(FORMAT_VERSION, self.engine, &disk_id);
         disk::write_atomic(&self.path.join(VERSION), text.as_bytes()).map_err(io("writing VERSION"))?;
         fs::remove_file(self.path.join(CREATING)).map_err(io("removing CREATING"))?;
         disk::sync_dir(self.path).map_err(io("syncing it"))?;
@@ -456,12 +490,14 @@ impl Context<'_> {
         disk::sync_dir(self.path).map_err(|error| self.io("syncing it", error))
     }
 
-    /// Checks the contents of VERSION, and returns the disk id.
-    fn check_format(&self, text: &str) -> Result<String> {
+    /// Checks the contents of VERSION, and returns the format and the disk id.
+    fn check_format(&self, text: &str) -> Result<(u32, String)> {
         let format = parse(text).map_err(|problem| self.corrupt(&problem))?;
-        if format.version > FORMAT_VERSION {
+        let newest = FORMATS[FORMATS.len() - 1];
+        let is_known = FORMATS.contains(&format.version) || migration_target(format.version).is_some();
+        if !is_known && format.version > newest {
             return Err(self.incompatible(format_args!(
-                "was written by a newer rushkv (format {}, this one reads up to {FORMAT_VERSION}); start that \
+                "was written by a newer rushkv (format {}, this one reads up to {newest}); start that \
                  version",
                 format.version
             )));
@@ -469,7 +505,7 @@ impl Context<'_> {
         if !format.checksum_matches {
             return Err(self.corrupt("its checksum does not match"));
         }
-        if format.version < FORMAT_VERSION {
+        if !is_known {
             return Err(self.incompatible(format_args!(
                 "was written by an older rushkv (format {}, this one reads {FORMAT_VERSION}); export the keys with \
                  that version, and import them into a cluster with empty data directories",
@@ -496,7 +532,7 @@ impl Context<'_> {
         // `CREATING` still exists if the creation was interrupted in its last step.
         match fs::remove_file(self.path.join(CREATING)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(self.io("removing CREATING", error)),
-            _ => Ok(disk_id),
+            _ => Ok((format.version, disk_id)),
         }
     }
 }
@@ -533,38 +569,6 @@ fn read(path: &Path) -> io::Result<Option<String>> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
-}
-
-fn format_text(engine: Kind, disk_id: &str) -> String {
-    let body = format!(
-        "# RushKV data directory. Do not edit.\nformat = {FORMAT_VERSION}\nengine = \"{engine}\"\n\
-         disk_id = \"{disk_id}\"\n"
-    );
-    format!("{body}crc32c = \"{:08x}\"\n", crc32c::crc32c(body.as_bytes()))
-}
-
-struct Format {
-    version: u32,
-    engine: Option<String>,
-    disk_id: Option<String>,
-    checksum_matches: bool,
-}
-
-/// Parses the contents of `VERSION`. Ignores unknown lines, so that a file with a newer format version can still be
-/// identified as such.
-fn parse(text: &str) -> Result<Format, String> {
-    let value_of = |name: &str| {
-        text.lines().find_map(|line| {
-            let (key, value) = line.split_once('=')?;
-            (key.trim() == name).then(|| value.trim().trim_matches('"').to_string())
-        })
-    };
-    let version = value_of("format").ok_or("the line \"format = ...\" is missing")?;
-    let version = version.parse().map_err(|_| format!("format = {version:?} is not a number"))?;
-    let checksum_matches = text.rfind("crc32c").is_some_and(|end| {
-        value_of("crc32c") == Some(format!("{:08x}", crc32c::crc32c(&text.as_bytes()[..end])))
-    });
-    Ok(Format { version, engine: value_of("engine"), disk_id: value_of("disk_id"), checksum_matches })
 }
 
 #[cfg(test)]

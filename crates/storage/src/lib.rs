@@ -48,7 +48,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use corruption_marker::{clear_corruption_marker, is_from_merge, request_rebuild, suspicion};
-pub use data_dir::{DataDir, FORMAT_VERSION, free_bytes, total_bytes};
+pub use data_dir::{DataDir, FORMAT_VERSION, FORMATS, Staged, free_bytes, total_bytes};
 pub use durable_mark::has_durable_mark;
 pub use read_probe::ReadProbe;
 use record_cache::CachedEngine;

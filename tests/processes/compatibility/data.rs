@@ -144,7 +144,7 @@ async fn backups_are_restored() {
     }
 }
 
-/// The data directories of builds before 0.1.0 are refused, so a backup is how their users keep their data. This one is
+/// Most data directories of builds before 0.1.0 are refused, so a backup is how their users keep their data. This one is
 /// from commit 68f83588, which had no quotas and did not remember revoked tokens.
 #[tokio::test]
 async fn a_backup_from_before_the_first_release_is_restored() {

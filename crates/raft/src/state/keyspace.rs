@@ -47,7 +47,8 @@ impl Keyspace {
         Arc::strong_count(&self.id) > 1
     }
 
-    pub(crate) fn key(&self, key: &[u8]) -> Bytes {
+    /// Returns the engine key for `key`.
+    pub fn key(&self, key: &[u8]) -> Bytes {
         full_key(*self.id, [key])
     }
 

@@ -48,9 +48,12 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, Malformed> {
     while let Command::Audited { command, .. } | Command::Planned { command, .. } = inner {
         inner = command;
     }
-    if let Command::CreateCluster(CreateCluster { version, .. }) | Command::SetVersion { version, .. } = inner
-    {
-        check_cluster_version(COMMAND, *version)?;
+    match inner {
+        Command::CreateCluster(CreateCluster { version, .. }) | Command::SetVersion { version, .. } => {
+            check_cluster_version(COMMAND, *version)?;
+        }
+        Command::SetState(state) => check_state(state)?,
+        _ => {}
     }
     Ok(command)
 }
@@ -72,7 +75,7 @@ pub(super) fn encode_state(state: &State, revision: u64) -> Bytes {
 /// # Errors
 /// [`StateError::Malformed`] if the checksum does not match. [`StateError::Unsupported`] if it matches but the state
 /// can't be decoded: the state is then intact, and a newer version wrote it.
-pub(super) fn decode_state(bytes: Bytes) -> Result<(State, u64), StateError> {
+pub fn decode_state(bytes: Bytes) -> Result<(State, u64), StateError> {
     let Some((body, sum)) = bytes.split_last_chunk::<4>() else {
         return Err(Malformed::new(STATE, "too short").into());
     };
@@ -84,10 +87,15 @@ pub(super) fn decode_state(bytes: Bytes) -> Result<(State, u64), StateError> {
 
 fn decode_intact(body: &[u8]) -> Result<(State, u64), Malformed> {
     let (revision, state): (u64, State) = decode_versioned(STATE, body)?;
+    check_state(&state)?;
+    Ok((state, revision))
+}
+
+fn check_state(state: &State) -> Result<(), Malformed> {
     check_cluster_version(STATE, state.version)?;
     if state.has_cluster() {
         // Check the routing table here, because the placement code panics if it is invalid.
         state.routing().map_err(|problem| Malformed::new(STATE, problem))?;
     }
-    Ok((state, revision))
+    Ok(())
 }

@@ -178,6 +178,9 @@ pub enum Command {
         updates: Vec<UserUpdate>,
         quotas: Vec<QuotaUpdate>,
     },
+    /// Replaces the state. This command is never proposed: a migration writes it to the log, in place of a command whose effect has
+    /// changed. The log is purged before it, so a node that joins later gets a snapshot instead.
+    SetState(Box<State>),
 }
 
 /// Decodes the command inside the variant with the number `OUTER`. It must be a later variant, because unlimited nesting
@@ -250,6 +253,7 @@ impl State {
             Command::RemoveMember(number) => self.remove(number)?,
             Command::Seal(target) => self.seal(target)?,
             Command::Unseal => self.sealed = None,
+            Command::SetState(state) => *self = *state,
             Command::Recover(recovery) => self.recover(recovery)?,
             Command::SetVersion { version, epoch } => self.raise_version(version, epoch)?,
             Command::ChangeUser { name, change } => {

@@ -43,6 +43,7 @@ pub fn check_bounds(command: &Command) -> Result<(), String> {
             addresses.iter().try_for_each(|address| check_address(address))
         }
         Command::Recover(_) => Err("a recovery cannot be proposed".into()),
+        Command::SetState(_) => Err("a state cannot be proposed".into()),
         Command::ChangeUser { name, change } => check_user_change(name, change),
         // Each update is an entry of the audit log. Beyond its size, the first ones would be gone before a node has logged them.
         Command::UpdateUsers { updates, quotas, .. } if updates.len() + quotas.len() > audit::ENTRIES_MAX => {

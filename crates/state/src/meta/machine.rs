@@ -11,7 +11,8 @@ use super::audit::{Actor, AuditEntry};
 use super::codec::{decode_command, decode_state, encode_state};
 use super::state::State;
 
-const STATE: &[u8] = b"state";
+/// The only key in the keyspace.
+pub const STATE_KEY: &[u8] = b"state";
 
 /// The state machine of the metadata group (group 0).
 #[derive(Debug)]
@@ -44,7 +45,7 @@ impl Machine {
 impl rushkv_raft::Machine for Machine {
     fn load(&mut self, keyspace: &Keyspace, _replay: bool) -> Result<u64, StateError> {
         let logged = self.state.has_cluster().then(|| self.state.last_audit_number());
-        (self.state, self.revision) = match keyspace.get(STATE)? {
+        (self.state, self.revision) = match keyspace.get(STATE_KEY)? {
             Some(bytes) => decode_state(bytes)?,
             None => (State::default(), 0),
         };
@@ -57,7 +58,7 @@ impl rushkv_raft::Machine for Machine {
     }
 
     fn verify(keyspace: &Keyspace) -> Result<(), StateError> {
-        keyspace.get(STATE)?.map(decode_state).transpose()?;
+        keyspace.get(STATE_KEY)?.map(decode_state).transpose()?;
         Ok(())
     }
 
@@ -82,7 +83,7 @@ impl rushkv_raft::Machine for Machine {
 
     fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), StateError> {
         if self.changed {
-            batch.put(batch.key([STATE]), encode_state(&self.state, self.revision));
+            batch.put(batch.key([STATE_KEY]), encode_state(&self.state, self.revision));
         }
         Ok(())
     }

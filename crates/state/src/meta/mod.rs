@@ -30,10 +30,10 @@ mod voters;
 
 pub use audit::{Actor, AuditEntry};
 pub use backups::{BackupCommand, Backups, Finding, Restore, VerifiedPoint};
-pub use codec::{decode_command, decode_response, encode_command};
+pub use codec::{decode_command, decode_response, decode_state, encode_command};
 pub use command::{Command, CreateCluster, Join, Response};
 pub use limits::{check_bounds, check_id, check_member};
-pub use machine::Machine;
+pub use machine::{Machine, STATE_KEY};
 pub use moves::MoveControl;
 pub use partition::{CreationState, Desired, Holders, Partition};
 pub use presence::{Move, Presence};

@@ -29,6 +29,7 @@ impl Command {
             | Command::Seal(_)
             | Command::Unseal
             | Command::Recover(_)
+            | Command::SetState(_)
             | Command::SetVersion { .. }
             | Command::ChangeUser { .. }
             | Command::UpdateUsers { .. }

@@ -90,11 +90,22 @@ fn newer_format_is_rejected() {
 fn older_format_is_rejected() {
     let root = tempfile::tempdir().unwrap();
     drop(DataDir::open(root.path(), Kind::Memory).unwrap());
-    let body = "format = 1\nengine = \"memory\"\ndisk_id = \"00\"\n";
-    let text = format!("{body}crc32c = \"{:08x}\"\n", crc32c::crc32c(body.as_bytes()));
-    fs::write(root.path().join("VERSION"), text).unwrap();
-    let message = refusal(root.path(), Kind::Memory);
-    assert!(message.contains("older rushkv (format 1") && message.contains("export"), "{message}");
+    let refusal_of = |format: u32| {
+        let body = format!("format = {format}\nengine = \"memory\"\ndisk_id = \"00\"\n");
+        let text = format!("{body}crc32c = \"{:08x}\"\n", crc32c::crc32c(body.as_bytes()));
+        fs::write(root.path().join("VERSION"), text).unwrap();
+        DataDir::open_to_migrate(root.path(), Kind::Memory).err().map(|error| error.to_string())
+    };
+    for format in [1, 14, 16, 17, 18] {
+        let message = refusal_of(format).unwrap();
+        assert!(
+            message.contains(&format!("older rushkv (format {format},")) && message.contains("export"),
+            "{message}"
+        );
+    }
+    assert!(refusal_of(1020).unwrap().contains("newer rushkv"), "a newer program has begun a migration");
+    assert_eq!(refusal_of(15), None);
+    assert!(refusal(root.path(), Kind::Memory).contains("has format 15; start the node once"));
 }
 
 #[test]

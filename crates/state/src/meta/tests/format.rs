@@ -60,6 +60,7 @@ fn other_commands() -> Vec<Command> {
             updates: vec![UserUpdate { name: "app".into(), user: None, action: "remove".into() }],
             quotas: vec![QuotaUpdate { prefix: "app/".into(), limit: Some(2) }],
         },
+        Command::SetState(Box::default()),
     ]
 }
 

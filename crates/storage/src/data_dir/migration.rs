@@ -1,0 +1,143 @@
+//! Changes the format of a data directory in a way that survives a crash or a full disk at any moment.
+//!
+//! 1. The caller *stages* all changes in `migration/`. The directory keeps its format, and a start discards them.
+//! 2. One write of `VERSION` commits them.
+//! 3. They are carried out. Each of them can be repeated, so a start begins again wherever this has stopped.
+
+use std::fs;
+use std::path::PathBuf;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use rushkv_base::codec::{Malformed, Reader, Writer as _};
+use rushkv_base::hint::START_OVER;
+use rushkv_base::{crash_point, disk};
+
+use super::version_file::{MIGRATING, format_text};
+use super::{DataDir, VERSION, WAL, remove_dir};
+use crate::{Batch, Error, Options, Pair, Result, engine_dir};
+
+pub(super) const MIGRATION: &str = "migration";
+
+/// The file in [`MIGRATION`] with the records to put into the engine.
+const RECORDS: &str = "records";
+
+/// The changes of a migration that is not committed yet.
+#[derive(Debug)]
+pub struct Staged {
+    dir: PathBuf,
+    records: Vec<Pair>,
+}
+
+impl Staged {
+    /// Returns where to write a log that replaces the present one.
+    pub fn wal_dir(&self) -> PathBuf {
+        self.dir.join(WAL)
+    }
+
+    /// Replaces a record of the engine. All of them are held in memory, and written as one batch.
+    pub fn put(&mut self, key: Bytes, value: Bytes) {
+        self.records.push((key, value));
+    }
+}
+
+impl DataDir {
+    /// Begins a migration.
+    pub fn stage_migration(&self) -> Result<Staged> {
+        self.discard_migration()?;
+        let dir = self.path.join(MIGRATION);
+        fs::create_dir(&dir).map_err(|error| self.context().io("creating migration", error))?;
+        Ok(Staged { dir, records: Vec::new() })
+    }
+
+    /// Frees the space of a migration that was not committed.
+    pub fn discard_migration(&self) -> Result<()> {
+        remove_dir(&self.path.join(MIGRATION)).map_err(|error| self.context().io("removing migration", error))
+    }
+
+    /// Makes the staged changes, and gives the directory the format `to`. The engine and both logs must be closed.
+    ///
+    /// # Errors
+    /// The directory either keeps its format, or the next start finishes the migration.
+    pub fn commit_migration(&mut self, staged: Staged, to: u32) -> Result<()> {
+        disk::write_atomic(&staged.dir.join(RECORDS), &encode(&staged.records))
+            .and_then(|()| engine_dir::sync_tree(&staged.dir, &mut |_| false))
+            .and_then(|()| disk::sync_dir(&self.path))
+            .map_err(|error| self.context().io("syncing migration", error))?;
+        crash_point::reached("migration.staged");
+        self.write_format(MIGRATING + to)?;
+        crash_point::reached("migration.committed");
+        self.finish_migration(to)
+    }
+
+    pub(super) fn finish_migration(&mut self, to: u32) -> Result<()> {
+        let records = self.staged_records()?;
+        // The log is first, because the old one makes room for the engine's writes.
+        let staged_log = self.path.join(MIGRATION).join(WAL);
+        let replace_log = || {
+            if staged_log.try_exists()? {
+                remove_dir(&self.wal_dir())?;
+                crash_point::reached("migration.log-removed");
+                fs::rename(&staged_log, self.wal_dir())?;
+            }
+            disk::sync_dir(&self.path.join(MIGRATION)).and_then(|()| disk::sync_dir(&self.path))
+        };
+        replace_log().map_err(|error| self.context().io("replacing its log", error))?;
+        crash_point::reached("migration.log-replaced");
+
+        let clean = self.take_clean_stop()?;
+        let engine = crate::open(self.engine, &self.engine_dir(), &Options::default())?;
+        engine.apply(records)?;
+        crash_point::reached("migration.records-written");
+        engine.close()?;
+        if clean {
+            self.mark_clean_stop()?;
+        }
+
+        self.write_format(to)?;
+        crash_point::reached("migration.finished");
+        self.discard_migration()
+    }
+
+    fn staged_records(&self) -> Result<Batch> {
+        let path = self.path.join(MIGRATION).join(RECORDS);
+        let content =
+            fs::read(&path).map_err(|error| self.context().io("reading migration/records", error))?;
+        decode(content.into()).map_err(|malformed| Error::Corrupt {
+            engine: self.engine,
+            message: format!("{}: {malformed}: {START_OVER}", path.display()),
+        })
+    }
+
+    fn write_format(&mut self, format: u32) -> Result<()> {
+        let text = format_text(format, self.engine, &self.disk_id);
+        disk::write_atomic(&self.path.join(VERSION), text.as_bytes())
+            .map_err(|error| self.context().io("writing VERSION", error))?;
+        self.format = format;
+        Ok(())
+    }
+}
+
+fn encode(records: &[Pair]) -> Bytes {
+    let mut out = BytesMut::new();
+    for (key, value) in records {
+        out.write_bytes(key);
+        out.write_bytes(value);
+    }
+    out.put_u32_le(crc32c::crc32c(&out));
+    out.freeze()
+}
+
+fn decode(content: Bytes) -> Result<Batch, Malformed> {
+    const WHAT: &str = "records of a migration";
+    let mut input = match content.split_last_chunk() {
+        Some((body, sum)) if crc32c::crc32c(body) == u32::from_le_bytes(*sum) => {
+            Reader::new(WHAT, content.slice_ref(body))
+        }
+        _ => return Err(Malformed::new(WHAT, "checksum mismatch")),
+    };
+    let mut batch = Batch::default();
+    while input.remaining() > 0 {
+        batch.put(input.bytes()?, input.bytes()?);
+    }
+    Ok(batch)
+}
