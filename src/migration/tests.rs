@@ -56,7 +56,7 @@ async fn a_step_that_fails_leaves_the_old_format() {
         };
         let error = run_steps(&[Step { stage, ..STEPS[0] }], &mut dir, &options).unwrap_err();
         assert!(error.message.contains("keeps format 15"), "{error}");
-        assert!(!dir.path().join("migration").exists());
+        assert!(!dir.path().join("migration.rushkv").exists());
         run(&mut dir, &options).unwrap();
         assert_eq!(dir.format(), 19);
     })

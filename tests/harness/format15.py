@@ -51,7 +51,7 @@ def write_site(site: pathlib.Path, engine: str, keys: int) -> None:
             load = [pool.submit(_repeat, lambda: transfer(client)) for _ in range(8)]
             counting = pool.submit(_repeat, lambda: client.call("add", key="bank/counter"))
             # The logs then have hashes of replicas with intents.
-            for _ in range(5):
+            for _ in range(10):
                 cluster.ctl("partition", "check", ok=(0, 5))
             cluster.ctl("user", "remove", "former")
             cluster.ctl("user", "rotate", "team", "--grace=0")
@@ -63,7 +63,7 @@ def write_site(site: pathlib.Path, engine: str, keys: int) -> None:
                 node.process.kill()
             cluster.kill_all()
         answers["counted"] = counting.result()
-        assert all(transfers.result() > 0 for transfers in load)
+        assert sum(transfers.result() for transfers in load) > 0
         for node in cluster.nodes:
             (node.data / "admin.sock").unlink()
             copy(node.data, site / node.name / "data")

@@ -8,6 +8,7 @@ import os
 import random
 import shutil
 import signal
+import tempfile
 import time
 
 import pytest
@@ -42,7 +43,7 @@ def test_a_killed_cluster_opens_whole(site, engine):
     with nodes_of(site, engine) as nodes:
         check_site(site, nodes)
         for node in nodes:
-            assert format_of(node) == 19 and not (node.data / "migration").exists()
+            assert format_of(node) == 19 and not (node.data / "migration.rushkv").exists()
             assert "migrating log entries done=" in node.log_path.read_text()
 
 
@@ -89,7 +90,7 @@ def test_a_migration_survives_a_full_disk(as_root, site, engine):
                 break
             failures += 1
             assert "is full" in node.log() and format_of(node) == 15, node.log()
-            assert not (node.data / "migration/wal").exists()
+            assert not (node.data / "migration.rushkv/wal").exists()
         assert failures >= 3 and format_of(node) != 15
         leave_free(0)
         node.prefix = lambda _: ["env", "RUSHKV_CRASH_AT=migration.finished"]
@@ -98,6 +99,12 @@ def test_a_migration_survives_a_full_disk(as_root, site, engine):
         ballast.unlink()
         node.prefix = lambda _: []
         check_site(site, nodes)
+
+
+def test_a_log_on_another_disk_is_refused_before_any_change(site, engine):
+    with nodes_of(site, engine) as (node, *_), tempfile.TemporaryDirectory(dir="/dev/shm") as other:
+        (node.data / "wal").symlink_to(shutil.move(node.data / "wal", other))
+        assert exit_code(node) == 1 and "on another file system" in node.log() and format_of(node) == 15
 
 
 def test_offline_tools_ask_for_a_migration(site):

@@ -1,11 +1,12 @@
 //! Changes the format of a data directory in a way that survives a crash or a full disk at any moment.
 //!
-//! 1. The caller *stages* all changes in `migration/`. The directory keeps its format, and a start discards them.
+//! 1. The caller *stages* all changes in `migration.rushkv/`. The directory keeps its format, and a start discards them.
 //! 2. One write of `VERSION` commits them.
 //! 3. They are carried out. Each of them can be repeated, so a start begins again wherever this has stopped.
 
 use std::fs;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use rushkv_base::codec::{Malformed, Reader, Writer as _};
@@ -16,7 +17,8 @@ use super::version_file::{MIGRATING, format_text};
 use super::{DataDir, VERSION, WAL, remove_dir};
 use crate::{Batch, Error, Options, Pair, Result, engine_dir};
 
-pub(super) const MIGRATION: &str = "migration";
+/// A start deletes this folder, so it has a name that no operator would choose.
+pub(super) const MIGRATION: &str = "migration.rushkv";
 
 /// The file in [`MIGRATION`] with the records to put into the engine.
 const RECORDS: &str = "records";
@@ -42,16 +44,26 @@ impl Staged {
 
 impl DataDir {
     /// Begins a migration.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the log is on another file system, where no rename could replace it.
     pub fn stage_migration(&self) -> Result<Staged> {
+        let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
+        if device(&self.wal_dir()).is_some_and(|of_log| Some(of_log) != device(&self.path)) {
+            return Err(self.context().refused(format_args!(
+                "has its folder {WAL} on another file system; move it into the data directory until the migration is done"
+            )));
+        }
         self.discard_migration()?;
         let dir = self.path.join(MIGRATION);
-        fs::create_dir(&dir).map_err(|error| self.context().io("creating migration", error))?;
+        fs::create_dir(&dir).map_err(|error| self.context().io("creating migration.rushkv", error))?;
         Ok(Staged { dir, records: Vec::new() })
     }
 
     /// Frees the space of a migration that was not committed.
     pub fn discard_migration(&self) -> Result<()> {
-        remove_dir(&self.path.join(MIGRATION)).map_err(|error| self.context().io("removing migration", error))
+        remove_dir(&self.path.join(MIGRATION))
+            .map_err(|error| self.context().io("removing migration.rushkv", error))
     }
 
     /// Makes the staged changes, and gives the directory the format `to`. The engine and both logs must be closed.
@@ -62,7 +74,7 @@ impl DataDir {
         disk::write_atomic(&staged.dir.join(RECORDS), &encode(&staged.records))
             .and_then(|()| engine_dir::sync_tree(&staged.dir, &mut |_| false))
             .and_then(|()| disk::sync_dir(&self.path))
-            .map_err(|error| self.context().io("syncing migration", error))?;
+            .map_err(|error| self.context().io("syncing migration.rushkv", error))?;
         crash_point::reached("migration.staged");
         self.write_format(MIGRATING + to)?;
         crash_point::reached("migration.committed");
@@ -101,7 +113,7 @@ impl DataDir {
     fn staged_records(&self) -> Result<Batch> {
         let path = self.path.join(MIGRATION).join(RECORDS);
         let content =
-            fs::read(&path).map_err(|error| self.context().io("reading migration/records", error))?;
+            fs::read(&path).map_err(|error| self.context().io("reading migration.rushkv/records", error))?;
         decode(content.into()).map_err(|malformed| Error::Corrupt {
             engine: self.engine,
             message: format!("{}: {malformed}: {START_OVER}", path.display()),
