@@ -70,7 +70,7 @@ DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables open
 .SUFFIXES:
 .PHONY: help run build server cli proto generate generate-go test test-slow test-all test-clients test-release test-deps torture ledger
 .PHONY: test-generated test-system simulate fuzz lint lint-python deny fmt book deb rpm stage release clean
-.PHONY: etcd etcd-packages test-etcd
+.PHONY: etcd etcd-packages test-etcd verify lint-go lint-new
 
 help: ## list all commands
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-22s %s\n", $$1, $$2 }'
@@ -138,6 +138,9 @@ test-etcd: ## test the gateway for etcd's API on the server of make run (needs G
 test-system: ## run the system tests in Rust, or those whose names contain ONLY (needs root)
 	@CARGO=$(CARGO) RUSHKV_LOOP_SPEEDUP=1 tests/run --test system --test programs -- --nocapture --test-threads=1 $(ONLY)
 
+verify: ## run all that CI runs; tests/not-in-ci lists the rest (needs root)
+	@CACHE=$(CACHE) .ci/run
+
 test-release: ## run all slow tests and all system tests, and continue where the last run stopped (needs root)
 	@CACHE=$(CACHE) CARGO=$(CARGO) tests/release
 
@@ -157,6 +160,13 @@ lint: ## check the formatting, run clippy and build the API documentation, witho
 lint-python: ## check the code in Python with ruff
 	tests/with-python ruff check
 	tests/with-python ruff format --diff
+
+lint-go: ## check the formatting and the dependencies of all Go modules, and lint the library (needs Go or micromamba)
+	@CACHE=$(CACHE) QUICK=$(QUICK) clients/go/with-go tests/lint/go
+
+lint-new: ## lint and type-check the new files of the console and the gateway (needs Node.js, and Go or micromamba)
+	MYPYPATH=tests tests/with-python mypy --strict --allow-untyped-calls --follow-imports=silent --cache-dir=target/mypy tests/lint/new_files.py
+	CACHE=$(CACHE) PYTHONPATH=tests tests/with-python python tests/lint/new_files.py
 
 deny: $(CARGO_DENY) ## check licences, origins and known vulnerabilities of all dependencies
 	$(CARGO_DENY) --workspace --locked check --allow license-not-encountered bans licenses sources

@@ -23,11 +23,12 @@ jobs:
       contents: read
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-        with: { persist-credentials: false }
+        # The upgrade test builds the previous release.
+        with: { persist-credentials: false, fetch-depth: 0 }
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       - run: .github/install-rust
       - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
-      - run: .ci/run
+      - run: make verify
 
   macos:
     name: Try macOS

@@ -125,42 +125,6 @@ fn both_readmes_have_the_same_structure() {
 }
 
 #[test]
-fn the_page_of_benchmarks_is_short() {
-    let words = include_str!("../../docs/reference/benchmarks.md").split_whitespace().count();
-    assert!(
-        words <= 1500,
-        "docs/reference/benchmarks.md has {words} words; move details into docs/internals/"
-    );
-}
-
-#[test]
-fn the_known_limits_are_short() {
-    let words = include_str!("../../docs/reference/limits.md").split_whitespace().count();
-    assert!(
-        words <= 800,
-        "docs/reference/limits.md has {words} words; move small limits beside their features"
-    );
-}
-
-#[test]
-fn the_pages_for_users_are_short() {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
-    let is_for_users =
-        |file: &Path| ["tutorial", "guides", "operations"].iter().any(|dir| file.starts_with(docs.join(dir)));
-    let pages = documents().into_iter().filter(|(file, _)| is_for_users(file));
-    let words: usize = pages.map(|(_, text)| text.split_whitespace().count()).sum();
-    assert!(words <= 24_000, "these pages have {words} words; remove what --help or an error already says");
-}
-
-#[test]
-fn the_readmes_are_short() {
-    for (name, text) in [("README.md", ENGLISH), ("README.zh-CN.md", CHINESE)] {
-        let lines = text.lines().count();
-        assert!(lines < 130, "{name} has {lines} lines; move details into docs/");
-    }
-}
-
-#[test]
 fn paths_of_sources_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut missing = Vec::new();

@@ -351,7 +351,12 @@ async fn diverged_replicas(nodes: usize) {
 
     // The operator decides which replica is wrong, and removes its node.
     let wrong = cluster.nodes[at].name.clone();
-    client.leave(&wrong).await.unwrap();
+    let started = Instant::now();
+    // The restarted node is getting its leaderships back, and a partition without a leader can't be moved.
+    while let Err(error) = client.leave(&wrong).await {
+        assert!(error.reason == Reason::ClusterRefused && started.elapsed() < WAIT_MAX, "{error}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     let kept: Vec<&str> =
         cluster.nodes.iter().map(|node| &*node.name).filter(|name| *name != wrong).collect();
     let other = (at + 1) % nodes;

@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -62,6 +63,10 @@ func Start(t testing.TB, address string, argv ...string) *Server {
 	s := &Server{Address: address, t: t, argv: argv, log: filepath.Join(t.TempDir(), "log")}
 	t.Cleanup(func() {
 		s.Kill()
+		// The race detector ends the process, which a test of faults would not notice.
+		if strings.Contains(s.Log(), "WARNING: DATA RACE") {
+			t.Error("the program has a data race")
+		}
 		if t.Failed() {
 			t.Logf("log of %s:\n%s", address, s.Log())
 		}
