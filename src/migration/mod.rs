@@ -55,7 +55,8 @@ fn run_steps(steps: &[Step], dir: &mut DataDir, options: &Options) -> Result<()>
                 dir.discard_migration().map_err(refused)?;
                 let path = dir.path().display();
                 let message = format!(
-                    "can't migrate the data directory {path} to format {to}, so it keeps format {from}: {error}"
+                    "can't migrate the data directory {path} to format {to}, so it keeps format {from} (to salvage or \
+                     recover it, use the old release): {error}"
                 );
                 if from < FORMAT_VERSION {
                     return Err(refused(message));

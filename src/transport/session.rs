@@ -207,10 +207,14 @@ impl Session {
                 })?;
             let accepted = handshake::check_answer(me, link.peer, link.class, &theirs)
                 .map_err(|refusal| Failure::Refused(refusal.to_string()))?;
-            let peer = target
-                .lineage
-                .connected(link.peer, &theirs.greeting)
-                .map_err(|refused| Failure::Refused(refused.to_string()))?;
+            let peer = target.lineage.connected(link.peer, &theirs.greeting).map_err(|refused| {
+                Failure::Refused(match theirs.greeting.is_empty() {
+                    true => {
+                        "the peer's release is too old for this node; see docs/operations/upgrade.md".into()
+                    }
+                    false => refused.to_string(),
+                })
+            })?;
             target.users_revision.report(revision);
             Ok((accepted.protocol, peer, answers))
         };

@@ -77,9 +77,9 @@ def copy(source: pathlib.Path, target: pathlib.Path) -> None:
 
 
 @contextlib.contextmanager
-def nodes_of(site: pathlib.Path, engine: str) -> Iterator[list[Node]]:
+def nodes_of(site: pathlib.Path, engine: str, count: int = 3) -> Iterator[list[Node]]:
     """Yield the nodes of a site with the new program and with new addresses. They are not started."""
-    ports = [free_port() for _ in NAMES]
+    ports = [free_port() for _ in range(count)]
     peers = "peers=" + ",".join(f"127.0.0.1:{port}" for port in ports)
     settings = (engine, peers, f"security.secret_file={site / 'secret'}")
     nodes = [Node(site / name, *settings, name=name, port=port) for name, port in zip(NAMES, ports)]
@@ -90,9 +90,8 @@ def nodes_of(site: pathlib.Path, engine: str) -> Iterator[list[Node]]:
             node.kill()
 
 
-def check_site(site: pathlib.Path, nodes: list[Node]) -> None:
-    """Start the nodes, and compare their answers with those of the old ones."""
-    answers = json.loads((site / "answers.json").read_text())
+def check_health(nodes: list[Node]) -> None:
+    """Start the nodes, and check that all replicas agree."""
     for node in nodes:
         if not node.is_running():
             node.start()
@@ -100,6 +99,17 @@ def check_site(site: pathlib.Path, nodes: list[Node]) -> None:
         node.await_ready(_COMMAND_SECONDS)
     poll("the cluster is healthy", lambda: _ctl(nodes[0], "cluster", "health", ok=None).returncode == 0, 5 * WAIT_MAX)
     _ctl(nodes[0], "partition", "check")
+
+    def epoch(node: Node) -> list[str]:
+        return [line for line in node.get("/metrics")[1].splitlines() if line.startswith("rushkv_cluster_epoch ")]
+
+    poll("the nodes have the same epoch", lambda: all(epoch(node) == epoch(nodes[0]) != [] for node in nodes), WAIT_MAX)
+
+
+def check_site(site: pathlib.Path, nodes: list[Node]) -> None:
+    """Start the nodes, and compare their answers with those of the old ones."""
+    answers = json.loads((site / "answers.json").read_text())
+    check_health(nodes)
     assert _digest(nodes[2], binary) == answers["digest"]
     for node in nodes:
         assert "quarantined" not in node.log_path.read_text(errors="replace"), node.log()

@@ -23,11 +23,12 @@ pub fn keyspace_of(store: &Store, key: LogKey) -> Result<Keyspace, StoreError> {
 
 /// Keeps the next start from replaying the entries up to `index`, whose effects the records must have. Returns the entry up to
 /// which the log can then be purged.
-pub fn skip_replay(store: &Store, log: &wal::Log, index: u64) -> Result<Option<LogId>, StoreError> {
+pub fn skip_replay(store: &Store, log: &wal::Log, index: Option<u64>) -> Result<Option<LogId>, StoreError> {
     let replica = store.replica(log.key())?;
     let (mut applied, mut membership) = (replica.applied, replica.membership);
+    let end = index.map_or(0, |index| index + 1);
     loop {
-        let entries = log.entries(applied.map_or(0, |id| id.index + 1), index + 1, CHUNK_BYTES)?;
+        let entries = log.entries(applied.map_or(0, |id| id.index + 1), end, CHUNK_BYTES)?;
         let Some(last) = entries.last() else { break };
         applied = Some(last.id);
         for entry in entries {

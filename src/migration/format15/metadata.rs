@@ -14,8 +14,9 @@ use bytes::Bytes;
 use super::rewriter::Rewriter;
 use crate::hint::START_OVER;
 use crate::meta::{
-    self, AuditEntry, BackupCommand, Command, Holders, JoinTarget, MemberState, Move, MoveControl, Partition,
-    Presence, QuotaLimits, QuotaUpdate, RemovedMember, Revocations, Settings, Split, State,
+    self, AuditEntry, BackupCommand, Command, CreationState, Holders, JoinTarget, MemberState, Move,
+    MoveControl, Partition, Presence, QuotaLimits, QuotaUpdate, RemovedMember, Revocations, Settings, Split,
+    State,
 };
 use crate::placement::Placement;
 use crate::raft::Keyspace;
@@ -42,8 +43,8 @@ const FINISH_RESTORE: u8 = 4;
 #[derive(Default)]
 pub(super) struct History {
     state: State,
-    /// The log index of the command that has produced the stored state.
-    revision: u64,
+    /// The log index of the command that has produced the stored state, if there is one.
+    revision: Option<u64>,
 }
 
 /// Stages the converted state, and returns it.
@@ -60,17 +61,17 @@ pub(super) fn stage_state(keyspace: &Keyspace, staged: &mut Staged) -> io::Resul
 impl History {
     pub fn new(converted: Bytes) -> io::Result<History> {
         let (state, revision) = meta::decode_state(converted).map_err(io::Error::other)?;
-        Ok(History { state, revision })
+        Ok(History { state, revision: Some(revision) })
     }
 
-    pub fn revision(&self) -> u64 {
+    pub fn revision(&self) -> Option<u64> {
         self.revision
     }
 
     /// Returns a command that has the effect of the old one. Call this in the order of the log.
     pub fn convert(&mut self, index: u64, old: Bytes) -> io::Result<Bytes> {
         let converted = convert_command(&old)?;
-        if index <= self.revision {
+        if Some(index) <= self.revision {
             return Ok(converted);
         }
         let command = meta::decode_command(&converted).map_err(io::Error::other)?;
@@ -84,16 +85,32 @@ impl History {
                  release, stop it with SIGTERM, and try again; if that does not help, see docs/operations/replace-node.md"
             )));
         }
-        // The old program did not remember the tokens that it took away.
-        if self.state.users.revocations == before.users.revocations {
+        let new_effect = self.state.clone();
+        undo_new_effects(&before, &mut self.state);
+        if self.state == new_effect {
             return Ok(converted);
         }
-        self.state.users.revocations = Arc::default();
         Ok(meta::encode_command(&Command::SetState(Box::new(self.state.clone()))))
     }
 }
 
-/// Returns whether the old program may have come to another state, apart from the revocations.
+/// Turns the result of a command into that of the old program.
+fn undo_new_effects(before: &State, after: &mut State) {
+    // It did not remember the tokens that it took away.
+    after.users.revocations = Arc::default();
+    // It created a partition of two replicas with only the first one. A bootstrap, a recovery or a split creates partitions.
+    for (id, partition) in &mut after.partitions {
+        let is_new = after.cluster_id != before.cluster_id || !before.partitions.contains_key(id);
+        if let [first, _] = partition.initial_replicas[..]
+            && is_new
+            && partition.creation == CreationState::Creating
+        {
+            partition.holders.replicas = vec![first];
+        }
+    }
+}
+
+/// Returns whether the old program may have come to another state, which [`undo_new_effects`] can't compute.
 fn has_unknown_effect(command: &Command, before: &State, after: &State) -> bool {
     match command {
         Command::Audited { command, .. } | Command::Planned { command, .. } => {

@@ -5,8 +5,10 @@ use bytes::Bytes;
 use super::metadata::{self, History};
 use super::partition;
 use crate::kv::{self, Verdict};
-use crate::meta::{self, Command, CreateCluster, Member, MemberState, Presence, State, UserChange};
-use crate::types::NodeId;
+use crate::meta::{
+    self, Command, CreateCluster, Member, MemberState, Presence, SplitCommand, State, UserChange,
+};
+use crate::types::{NodeId, PartitionId};
 
 macro_rules! fixture {
     ($name:literal) => {
@@ -73,9 +75,23 @@ fn history_of(state: &State) -> History {
     History::new(with_checksum(&crate::codec::encode(&(2u8, 3u64, state)))).unwrap()
 }
 
-/// Returns what a replica has after the converted command. The command must have the same bytes in both formats.
+/// Encodes a command without tokens.
+fn in_old_format(command: &Command) -> Bytes {
+    let Command::CreateCluster(it) = command else { return meta::encode_command(command) };
+    let member = |(number, it): (&NodeId, &Member)| {
+        let Member { name, address, update_number, zone, weight, disk_id, state } = it.clone();
+        let impairment = 0u32;
+        (*number, name, address, update_number, zone, weight, impairment, disk_id, state)
+    };
+    let members = Vec::from_iter(it.members.iter().map(member));
+    let fields =
+        (&it.cluster_id, &it.cluster_name, it.version, it.replicas, it.partitions, it.awaits_restore);
+    crate::codec::encode(&([2u8, 2], fields, members))
+}
+
+/// Returns what a replica has after the converted command.
 fn after(state: &State, command: &Command) -> std::io::Result<State> {
-    let converted = history_of(state).convert(4, meta::encode_command(command))?;
+    let converted = history_of(state).convert(4, in_old_format(command))?;
     let mut state = state.clone();
     state.apply(meta::decode_command(&converted).unwrap()).unwrap();
     Ok(state)
@@ -95,28 +111,52 @@ fn a_removal_that_is_applied_only_now_leaves_no_revocation() {
 #[test]
 fn only_a_placement_that_may_have_changed_is_refused() {
     let is_refused = |zones: &[&str]| {
-        let member = |(number, zone): (usize, &&str)| Member {
-            name: format!("node{number}"),
-            address: format!("node{number}:8080"),
-            update_number: 0,
-            zone: zone.to_string(),
-            weight: 1,
-            disk_id: format!("disk{number}"),
-            state: MemberState::Active,
-        };
-        let mut state = State::default();
-        let create = CreateCluster {
-            cluster_id: "id".into(),
-            cluster_name: "rushkv".into(),
-            version: meta::FIRST_VERSION,
-            replicas: 3,
-            partitions: 4,
-            awaits_restore: false,
-            members: meta::number_members(zones.iter().enumerate().map(member)),
-        };
-        state.apply(Command::CreateCluster(create)).unwrap();
+        let state = after(&State::default(), &create(zones, 3)).unwrap();
         after(&state, &Command::SetPresence { number: NodeId(1), from: None, to: Presence::Away }).is_err()
     };
     assert!(is_refused(&["a", "a", "b", "c"]));
     assert!(!is_refused(&["a", "b", "c"]) && !is_refused(&[""; 5]));
+}
+
+/// Otherwise, the report of the second replica would raise the epoch only on the nodes that had applied the command.
+#[test]
+fn a_partition_of_two_replicas_is_created_with_one() {
+    let holders =
+        |state: &State| Vec::from_iter(state.partitions.values().map(|it| it.holders.replicas.len()));
+    assert_eq!(holders(&after(&State::default(), &create(&[""; 3], 3)).unwrap()), [3; 4]);
+    let mut state = after(&State::default(), &create(&[""; 3], 2)).unwrap();
+    assert_eq!(holders(&state), [1; 4]);
+
+    let parent = PartitionId(0);
+    for id in Vec::from_iter(state.partitions.keys().copied()) {
+        let holders = state.partitions[&id].replicas.clone();
+        state = after(&state, &Command::PartitionCreated(id)).unwrap();
+        state = after(&state, &Command::ReportHolders { group: id.group(), holders, index: 1 }).unwrap();
+    }
+    state =
+        after(&state, &Command::ChangeSetting { setting: meta::Setting::Partitions, from: Some(4), to: 8 })
+            .unwrap();
+    state = after(&state, &Command::Split(SplitCommand::Begin { parent, generation: 1, bytes: 0 })).unwrap();
+    assert_eq!(holders(&state), [2, 2, 2, 2, 1]);
+}
+
+fn create(zones: &[&str], replicas: u32) -> Command {
+    let member = |(number, zone): (usize, &&str)| Member {
+        name: format!("node{number}"),
+        address: format!("node{number}:8080"),
+        update_number: 0,
+        zone: zone.to_string(),
+        weight: 1,
+        disk_id: format!("disk{number}"),
+        state: MemberState::Active,
+    };
+    Command::CreateCluster(CreateCluster {
+        cluster_id: "id".into(),
+        cluster_name: "rushkv".into(),
+        version: meta::FIRST_VERSION,
+        replicas,
+        partitions: 4,
+        awaits_restore: false,
+        members: meta::number_members(zones.iter().enumerate().map(member)),
+    })
 }

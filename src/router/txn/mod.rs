@@ -84,7 +84,7 @@ impl Transactions {
     }
 
     pub(super) async fn locate_txn(&self, txn: &Txn, key: &[u8], deadline: Deadline) -> Result<PartitionId> {
-        let version = kv::needed_version_of(&txn);
+        let version = kv::needed_version_of(txn);
         Ok(self
             .metadata
             .cluster_at_version(version, deadline)

@@ -1,6 +1,6 @@
 """Starts the new program on the data directories of a killed cluster with format 15.
 
-Most tests use tests/fixtures/formats/15. The last two build the old release from git. RUSHKV_LONG_KEYS replaces the million.
+Most tests use tests/fixtures/formats/15. Those at the end build the old release from git. RUSHKV_LONG_KEYS replaces the million.
 """
 
 import contextlib
@@ -14,7 +14,7 @@ import time
 import pytest
 
 from harness import REPO, WAIT_MAX, SecuredCluster, binary, poll, run
-from harness.format15 import check_site, copy, nodes_of, write_site
+from harness.format15 import check_health, check_site, copy, nodes_of, write_site
 from harness.releases import OLDEST_RELEASE, release
 
 KEYS = int(os.environ.get("RUSHKV_LONG_KEYS", 1_000_000))
@@ -101,6 +101,20 @@ def test_a_migration_survives_a_full_disk(as_root, site, engine):
         check_site(site, nodes)
 
 
+@pytest.mark.parametrize("name", ["wal", "records"])
+def test_a_lost_part_of_a_migration_is_named(site, engine, name):
+    with nodes_of(site, engine) as nodes:
+        node = nodes[0]
+        node.prefix = lambda _: ["env", "RUSHKV_CRASH_AT=migration.committed"]
+        assert exit_code(node) == -signal.SIGKILL
+        path = node.data / "migration.rushkv" / name
+        path.rename(site / name)
+        assert exit_code(node) == 1 and f"{path}: it is missing" in node.log(), node.log()
+        (site / name).rename(path)
+        node.prefix = lambda _: ["env", "RUSHKV_CRASH_AT=migration.finished"]
+        assert exit_code(node) == -signal.SIGKILL and format_of(node) == 19
+
+
 def test_a_log_on_another_disk_is_refused_before_any_change(site, engine):
     with nodes_of(site, engine) as (node, *_), tempfile.TemporaryDirectory(dir="/dev/shm") as other:
         (node.data / "wal").symlink_to(shutil.move(node.data / "wal", other))
@@ -165,6 +179,7 @@ def test_old_nodes_that_still_run_do_no_harm(engine):
             cluster.add_user(f"user{number}", "monitor")
             time.sleep(0.5)
         assert first.is_running() and first.get("/readyz")[0] != 200
+        assert "release is too old" in first.log_path.read_text()
 
         cluster.tools = binary
         for node in others:
@@ -173,3 +188,20 @@ def test_old_nodes_that_still_run_do_no_harm(engine):
         cluster.wait_for("cluster", "health")
         cluster.ctl("partition", "check")
         assert [cluster.read(f"{{{tag}}}") for tag in "abc"] == ["20"] * 3
+
+
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("seconds", [0, 0.05, 0.1, 0.2, 0.4, 0.8, 1.6])
+def test_old_nodes_that_were_killed_in_their_bootstrap_finish_it(scratch, engine, count, seconds):
+    old = release(OLDEST_RELEASE)
+    run([old.binary("rushkvctl"), "secret", "generate", scratch / "secret"])
+    with nodes_of(scratch, engine, count) as nodes:
+        for node in nodes:
+            node.program = old.binary("rushkv")
+            node.start()
+        poll("the bootstrap begins", lambda: (nodes[-1].data / "BOOTSTRAP").exists(), WAIT_MAX, 0.002)
+        time.sleep(seconds)
+        for node in nodes:
+            node.kill()
+            node.program = binary("rushkv")
+        check_health(nodes)

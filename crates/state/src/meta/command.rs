@@ -179,7 +179,7 @@ pub enum Command {
         quotas: Vec<QuotaUpdate>,
     },
     /// Replaces the state. This command is never proposed: a migration writes it to the log, in place of a command whose effect has
-    /// changed. The log is purged before it, so a node that joins later gets a snapshot instead.
+    /// changed.
     SetState(Box<State>),
 }
 
@@ -212,7 +212,7 @@ impl State {
     /// # Errors
     /// Returns the reason if the command is rejected. In that case, the state does not change.
     pub fn apply(&mut self, command: Command) -> Result<Response, String> {
-        if !self.has_cluster() && !matches!(command, Command::CreateCluster(_)) {
+        if !self.has_cluster() && !matches!(command, Command::CreateCluster(_) | Command::SetState(_)) {
             return Err("the cluster has not been created yet".into());
         }
         // Below this version, the encoded state would not contain the effect of the command.

@@ -5,12 +5,12 @@
 //! 3. They are carried out. Each of them can be repeated, so a start begins again wherever this has stopped.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use rushkv_base::codec::{Malformed, Reader, Writer as _};
-use rushkv_base::hint::START_OVER;
 use rushkv_base::{crash_point, disk};
 
 use super::version_file::{MIGRATING, format_text};
@@ -22,6 +22,9 @@ pub(super) const MIGRATION: &str = "migration.rushkv";
 
 /// The file in [`MIGRATION`] with the records to put into the engine.
 const RECORDS: &str = "records";
+
+/// This empty file in [`MIGRATION`] says that the old log is gone, or stays. Without it, a missing new log has been lost, and not renamed.
+const LOG_SETTLED: &str = "log-settled";
 
 /// The changes of a migration that is not committed yet.
 #[derive(Debug)]
@@ -71,7 +74,11 @@ impl DataDir {
     /// # Errors
     /// The directory either keeps its format, or the next start finishes the migration.
     pub fn commit_migration(&mut self, staged: Staged, to: u32) -> Result<()> {
+        let keeps_log = !staged.wal_dir().exists();
         disk::write_atomic(&staged.dir.join(RECORDS), &encode(&staged.records))
+            .and_then(
+                |()| if keeps_log { disk::write_atomic(&staged.dir.join(LOG_SETTLED), b"") } else { Ok(()) },
+            )
             .and_then(|()| engine_dir::sync_tree(&staged.dir, &mut |_| false))
             .and_then(|()| disk::sync_dir(&self.path))
             .map_err(|error| self.context().io("syncing migration.rushkv", error))?;
@@ -84,16 +91,7 @@ impl DataDir {
     pub(super) fn finish_migration(&mut self, to: u32) -> Result<()> {
         let records = self.staged_records()?;
         // The log is first, because the old one makes room for the engine's writes.
-        let staged_log = self.path.join(MIGRATION).join(WAL);
-        let replace_log = || {
-            if staged_log.try_exists()? {
-                remove_dir(&self.wal_dir())?;
-                crash_point::reached("migration.log-removed");
-                fs::rename(&staged_log, self.wal_dir())?;
-            }
-            disk::sync_dir(&self.path.join(MIGRATION)).and_then(|()| disk::sync_dir(&self.path))
-        };
-        replace_log().map_err(|error| self.context().io("replacing its log", error))?;
+        self.replace_log()?;
         crash_point::reached("migration.log-replaced");
 
         let clean = self.take_clean_stop()?;
@@ -110,14 +108,37 @@ impl DataDir {
         self.discard_migration()
     }
 
+    fn replace_log(&self) -> Result<()> {
+        let io = |error| self.context().io("replacing its log", error);
+        let dir = self.path.join(MIGRATION);
+        let (new, settled) = (dir.join(WAL), dir.join(LOG_SETTLED));
+        if crate::wal::exists(&new).map_err(io)? {
+            remove_dir(&self.wal_dir()).and_then(|()| disk::write_atomic(&settled, b"")).map_err(io)?;
+            crash_point::reached("migration.log-removed");
+            fs::rename(&new, self.wal_dir()).map_err(io)?;
+        } else if !settled.try_exists().map_err(io)? {
+            return Err(self.lost(WAL, "it is missing or empty"));
+        }
+        disk::sync_dir(&dir).and_then(|()| disk::sync_dir(&self.path)).map_err(io)
+    }
+
+    /// Returns the error for a staged file without which the migration can't be finished.
+    fn lost(&self, name: &str, problem: impl std::fmt::Display) -> Error {
+        let path = self.path.join(MIGRATION).join(name);
+        let message = format!(
+            "{}: {problem}, so the migration can't be finished; put it back, or restore a backup, or see \
+             docs/operations/replace-node.md",
+            path.display()
+        );
+        Error::Corrupt { engine: self.engine, message }
+    }
+
     fn staged_records(&self) -> Result<Batch> {
-        let path = self.path.join(MIGRATION).join(RECORDS);
-        let content =
-            fs::read(&path).map_err(|error| self.context().io("reading migration.rushkv/records", error))?;
-        decode(content.into()).map_err(|malformed| Error::Corrupt {
-            engine: self.engine,
-            message: format!("{}: {malformed}: {START_OVER}", path.display()),
-        })
+        match fs::read(self.path.join(MIGRATION).join(RECORDS)) {
+            Ok(content) => decode(content.into()).map_err(|malformed| self.lost(RECORDS, malformed)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Err(self.lost(RECORDS, "it is missing")),
+            Err(error) => Err(self.context().io("reading migration.rushkv/records", error)),
+        }
     }
 
     fn write_format(&mut self, format: u32) -> Result<()> {
