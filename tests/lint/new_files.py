@@ -8,6 +8,7 @@
 The tools read whole packages and imports, so their findings in older files are dropped.
 """
 
+import os
 import pathlib
 import re
 import sys
@@ -48,6 +49,14 @@ def check_go(files: list[pathlib.Path]) -> Iterator[str]:
         return
     staticcheck = run([*GO, "-C", "clients/go/tests", "tool", "-n", "staticcheck"], timeout=SECONDS).stdout.strip()
     for package in sorted({file.parent for file in files}):
+        # An error of the compiler may be in an older file, and would hide the findings in the new ones.
+        compiled = run([*GO, "test", "-vet=off", "-c", "-o", os.devnull, "."], cwd=package, ok=None, timeout=SECONDS)
+        if compiled.returncode != 0:
+            yield compiled.stdout + compiled.stderr
+            continue
+        ignored = run([*GO, "list", "-f", '{{join .IgnoredGoFiles " "}}'], cwd=package, timeout=SECONDS).stdout.split()
+        unseen = [name for name in ignored if package / name in files]
+        yield from (f"{package / name}: not checked, because a build constraint leaves it out" for name in unseen)
         yield from findings([*GO, "vet", "."], package, files)
         yield from findings([GO[0], staticcheck, "."], package, files)
 
