@@ -125,6 +125,14 @@ fn both_readmes_have_the_same_structure() {
 }
 
 #[test]
+fn the_readmes_are_short() {
+    for (name, text) in [("README.md", ENGLISH), ("README.zh-CN.md", CHINESE)] {
+        let lines = text.lines().count();
+        assert!(lines < 130, "{name} has {lines} lines; move details into docs/");
+    }
+}
+
+#[test]
 fn paths_of_sources_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut missing = Vec::new();
