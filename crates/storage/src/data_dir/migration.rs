@@ -112,7 +112,7 @@ impl DataDir {
         let io = |error| self.context().io("replacing its log", error);
         let dir = self.path.join(MIGRATION);
         let (new, settled) = (dir.join(WAL), dir.join(LOG_SETTLED));
-        if crate::wal::exists(&new).map_err(io)? {
+        if new.try_exists().map_err(io)? && fs::read_dir(&new).map_err(io)?.next().is_some() {
             remove_dir(&self.wal_dir()).and_then(|()| disk::write_atomic(&settled, b"")).map_err(io)?;
             crash_point::reached("migration.log-removed");
             fs::rename(&new, self.wal_dir()).map_err(io)?;
