@@ -11,10 +11,10 @@ from .commands import Failed
 class CheckedLoad:
     """Reads and writes keys in the background until `finish` is called."""
 
-    def __init__(self, cluster, prefix, **env):
+    def __init__(self, cluster, prefix, timeout=5, **env):
         words = ["-o", "json", "bench", "--check", "--duration", "30m", "--clients", "4", "--prefix", prefix]
         self.process = subprocess.Popen(
-            [cluster.tools("rushkv-cli"), "--server", cluster.servers, *words],
+            [cluster.tools("rushkv-cli"), "--server", cluster.servers, f"--timeout={timeout}s", *words],
             env={**os.environ, **env},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

@@ -125,7 +125,7 @@ def test_a_rolling_upgrade_and_its_rollback(old, engine):
             for age, source in (("old", old), ("new", None))
             for library in DRIVERS
         }
-        with Bank(clients) as bank, CheckedLoad(cluster, "load/", **cluster.files) as load:
+        with Bank(clients) as bank, CheckedLoad(cluster, "load/", WAIT_MAX, **cluster.files) as load:
             for at in (0, 1):
                 switch(cluster, at, new_server)
                 bank.await_rounds()
