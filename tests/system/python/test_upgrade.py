@@ -171,8 +171,10 @@ def test_a_rolling_upgrade_and_its_rollback(old, engine):
                 assert "quarantined" not in log.read_text(errors="replace"), log.name
 
 
-def test_the_pinned_bytes_of_the_previous_release_are_still_pinned():
-    """`make test` compares each command and message with a snapshot, but a developer can accept a changed snapshot."""
+def test_each_command_and_message_has_the_bytes_of_the_previous_release():
+    """A cluster can't show every swap of two fields. The quick tests compare all bytes with snapshots, but a developer
+    can accept a changed snapshot."""
+    run([REPO / "tests/run", "--tests", "--", "_never_changes"], env={"INSTA_UPDATE": "no"}, timeout=3600)
 
     def pinned(*commit):
         found = run(["git", "grep", "-h", "-E", "^[0-9a-f]+$", *commit, "--", "*_never_changes.snap"], cwd=REPO)
