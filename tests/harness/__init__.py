@@ -5,7 +5,7 @@ Everything has a timeout, and only processes that were started here are stopped.
 """
 
 from .cluster import Cluster, SecuredCluster, single_node
-from .commands import REPO, SLACK, WAIT_MAX, Failed, background, free_port, poll, run, temporary_directory
+from .commands import REPO, SLACK, WAIT_MAX, Failed, background, complaints, free_port, poll, run, temporary_directory
 from .etcd_gateway import EtcdGateway
 from .load import CheckedLoad
 from .machine import Machine
@@ -32,6 +32,7 @@ __all__ = [
     "background",
     "binary",
     "cli",
+    "complaints",
     "conda_environment",
     "ctl",
     "disk_mib",

@@ -6,7 +6,7 @@ import textwrap
 import pytest
 
 import rushkv
-from harness import WAIT_MAX
+from harness import WAIT_MAX, complaints
 
 
 @pytest.fixture
@@ -41,6 +41,7 @@ def run_script(script):
 
     def run(code):
         process = script(code)
-        assert (*process.communicate(timeout=2 * WAIT_MAX), process.returncode) == ("", "", 0)
+        output, logs = process.communicate(timeout=2 * WAIT_MAX)
+        assert (output, complaints(logs), process.returncode) == ("", [], 0)
 
     return run

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from harness import SLACK, WAIT_MAX, run
+from harness import SLACK, WAIT_MAX, complaints, run
 
 ENDINGS = [
     "",
@@ -172,4 +172,4 @@ def test_a_child_knows_the_nodes_that_its_parent_has_found(cluster, script):
     process.stdout.readline()
     cluster.nodes[0].kill()
     output, logs = process.communicate("\n", 2 * WAIT_MAX)
-    assert output == "b'1'\n" and all(line.startswith("node is unavailable") for line in logs.splitlines())
+    assert (output, complaints(logs)) == ("b'1'\n", [])

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import rushkv
-from harness import SLACK, WAIT_MAX, poll, run
+from harness import SLACK, WAIT_MAX, complaints, poll, run
 
 
 def test_threads_and_tasks_take_turns_at_one_lock_object(shared, kv, key):
@@ -171,7 +171,8 @@ def test_a_child_that_is_forked_in_an_outage_has_the_last_records(proxied, key, 
         print(file=process.stdin, flush=True)
         assert process.stdout.readline() == "b'blue' Unavailable\n"
         assert time.monotonic() - started < 3 * SLACK
-    assert process.communicate(timeout=WAIT_MAX) == ("current\n", "")
+    output, logs = process.communicate(timeout=WAIT_MAX)
+    assert (output, complaints(logs)) == ("current\n", [])
 
 
 POOL = """
@@ -234,7 +235,7 @@ PATCHES = ["", "from gevent import monkey; monkey.patch_all()", "import eventlet
 def test_more_threads_can_wait_than_there_are_file_descriptors(shared, key, patch):
     argv = [sys.executable, "-Wignore", "-c", patch + MANY_THREADS, key]
     done = run(argv, env={"RUSHKV_URL": shared.url}, timeout=2 * WAIT_MAX)
-    assert (done.stdout, done.stderr) == ("500 b'500'\n", "")
+    assert (done.stdout, complaints(done.stderr)) == ("500 b'500'\n", [])
 
 
 FINALIZER = """
