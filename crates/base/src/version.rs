@@ -2,7 +2,10 @@
 
 pub use crate::types::FIRST_VERSION;
 
+/// The version after that of baa6e215.
+pub const VERSION_3: u32 = 3;
+
 /// Returns the newest cluster version that this program supports.
 pub fn supported_version() -> u32 {
-    FIRST_VERSION
+    VERSION_3
 }
