@@ -14,6 +14,7 @@ use crate::error::{Error, Reason, Result, excerpt};
 use crate::kv::Import;
 use crate::meta::{Actor, BackupCommand, Command, Response, Restore, SplitPhase, State};
 use crate::proto::v1::PartitionState;
+use crate::replicas::clock::revision_by_clock;
 use crate::replicas::{ClusterView, Local, refused, why_closed};
 use crate::request::Deadline;
 use crate::router::Router;
@@ -26,12 +27,6 @@ const START_RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A node records a reader that only continues a copy again after this time. Most start a new one every day.
 const READ_RECORD_INTERVAL: Duration = Duration::from_hours(25);
-
-/// Returns a revision that no earlier cluster has reached if the clock is right, because no partition logs a million entries
-/// per second.
-pub(crate) fn revision_by_clock() -> u64 {
-    unix_ms().saturating_mul(1000)
-}
 
 /// The name of a user, and the hash of its token.
 type Reader = (String, Option<[u8; 32]>);

@@ -4,6 +4,7 @@
 use super::problem::{Problem, kinds};
 use crate::meta::{BackupCommand, Command, UserChange};
 use crate::proto::v1;
+use crate::runtime::unix_ms;
 
 /// Clocks may differ by this many seconds. A time service keeps the difference well below one second.
 const DIFFERENCE_MAX: u64 = 60;
@@ -47,6 +48,12 @@ pub(super) fn set_time(command: &mut Command, now: u64) {
     for time in [&mut token.expires_at, others_expire_at].into_iter().flatten() {
         *time = now.saturating_add(time.saturating_sub(created_at));
     }
+}
+
+/// Returns a revision that no earlier cluster has reached if the clock is right, because no partition logs a million entries
+/// per second.
+pub(crate) fn revision_by_clock() -> u64 {
+    unix_ms().saturating_mul(1000)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! clients. The parts in `cluster` publish these here, and every part reads them. It knows nothing of partitions' replicas.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -61,6 +62,10 @@ pub struct ClusterView {
     pub(crate) cluster: watch::Sender<Option<Arc<Cluster>>>,
     /// Describes what the node is waiting for before it can become a member of a cluster.
     pub(crate) waiting_for: watch::Sender<String>,
+    /// Whether all that is missing for a new cluster is `cluster init`.
+    pub(crate) awaits_init: AtomicBool,
+    /// Whether this process has taken part in creating the cluster, so that no earlier one can have used its revisions.
+    pub(crate) is_founder: AtomicBool,
     /// Why this node serves no clients, if it was removed or is fenced.
     pub(crate) exclusion: watch::Sender<Option<Problem>>,
     /// Set while one of this node's peers belongs to another cluster.
@@ -75,6 +80,8 @@ impl ClusterView {
             local_member: watch::Sender::new(None),
             cluster: watch::Sender::new(None),
             waiting_for: watch::Sender::new("the node to start".to_string()),
+            awaits_init: AtomicBool::new(false),
+            is_founder: AtomicBool::new(false),
             exclusion: watch::Sender::new(None),
             foreign_peer: watch::Sender::new(None),
         }

@@ -15,7 +15,7 @@ use crate::budget::work::Kind;
 use crate::error::{Error, Reason, Result};
 use crate::kv::feed::{Batch, Change, Child, Copied, Detail, Page, Query, Read, Stop, Value};
 use crate::kv::txn::{Frozen, Wanted};
-use crate::kv::{self, Assignment, Keys};
+use crate::kv::{self, Assignment, Assignments, Keys};
 use crate::placement;
 use crate::raft::{Keyspace, KeyspaceView};
 use crate::request::{BackfillRequest, Consistency, FeedRequest, FeedResponse, Span};
@@ -96,7 +96,8 @@ impl LocalReplica {
     pub(super) fn generation(&self) -> Option<u64> {
         let newest = self.feed.newest();
         let assignments = self.totals.assignments();
-        let (_, assignment) = assignments.iter().rfind(|(since, _)| *since <= newest)?;
+        let (_, assignment) =
+            assignments.generations().rfind(|(index, one)| one.revision_base + index <= newest)?;
         Some(assignment.generation)
     }
 
@@ -113,16 +114,19 @@ enum Bounds {
 
 impl Bounds {
     /// Returns the revision at which the span begins, and the assignment that has ended it, with its revision.
-    fn locate(&self, assignments: &[(u64, Assignment)]) -> (u64, Option<(u64, Assignment)>) {
-        let last = assignments.iter().rposition(|(_, assignment)| match self {
-            Bounds::Generation(generation) => assignment.generation == *generation,
-            Bounds::Hashes(hashes) => assignment.contains(*hashes.start()),
-        });
-        let start = match (self, last) {
-            (Bounds::Generation(_), Some(last)) => assignments[last].0,
-            _ => 0,
-        };
-        (start, assignments.get(last.map_or(0, |last| last + 1)).copied())
+    fn locate(&self, assignments: &Assignments) -> (u64, Option<(u64, Assignment)>) {
+        let mut next = None;
+        for (index, assignment) in assignments.generations().rev() {
+            let since = assignment.revision_base + index;
+            match self {
+                Bounds::Generation(generation) if assignment.generation == *generation => {
+                    return (since, next);
+                }
+                Bounds::Hashes(hashes) if assignment.contains(*hashes.start()) => break,
+                _ => next = Some((since, assignment)),
+            }
+        }
+        (0, next)
     }
 
     /// Returns how a reader continues after the assignment that has ended the span. After a restore or a recovery, it can't.
@@ -167,7 +171,11 @@ impl Reader<'_> {
     /// Reads the changes of some ranges after a revision, if any are `wanted`. `until` must have been applied before this
     /// call, so that an assignment up to it is known.
     fn read(&self, bounds: &Bounds, wanted: Option<(&[Keys], u64)>, until: u64) -> Read {
-        let (start, next) = bounds.locate(&self.replica.totals.assignments());
+        let assignments = self.replica.totals.assignments();
+        if wanted.is_some_and(|(_, after)| assignments.has_skipped(after)) {
+            return Read::Gap { revision: until };
+        }
+        let (start, next) = bounds.locate(&assignments);
         let next = next.filter(|(end, _)| *end <= until);
         let until = next.map_or(until, |(end, _)| end);
         let read = match wanted {
@@ -253,10 +261,8 @@ impl Reader<'_> {
             index = self.replica.feed.newest();
         }
         let assignments = self.replica.totals.assignments();
-        let in_view =
-            assignments.iter().rfind(|(since, assignment)| *since <= assignment.revision_base + index);
-        let (_, assignment) =
-            in_view.ok_or_else(|| self.replicas.view.moved_error(self.partition, [].iter()))?;
+        let in_view = assignments.at(index);
+        let assignment = in_view.ok_or_else(|| self.replicas.view.moved_error(self.partition, [].iter()))?;
         let wanted = copied.as_ref().map(|copied| (std::slice::from_ref(&copied.keys), copied.revision));
         let batch = match self.read(bounds, wanted, assignment.revision_base + index) {
             Read::Batch(batch) if matches!(batch.stop, Stop::Current | Stop::HandedOver) => batch,

@@ -11,6 +11,7 @@ pub mod disk_space;
 pub mod feed;
 pub mod identity;
 mod import;
+mod lift;
 pub mod local_member;
 pub mod memory;
 pub mod old_values;
@@ -84,6 +85,7 @@ pub struct LocalReplica {
     /// Why a read or a merge has failed, until a scrub finds the replica intact.
     pub read_failure: Mutex<Option<String>>,
     incoming: costs::IncomingValues,
+    lifted: lift::Lifted,
 }
 
 impl LocalReplica {
@@ -98,6 +100,7 @@ impl LocalReplica {
             split_problem: Mutex::default(),
             read_failure: Mutex::default(),
             incoming: costs::IncomingValues::default(),
+            lifted: lift::Lifted::default(),
         }
     }
 }

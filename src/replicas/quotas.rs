@@ -81,7 +81,7 @@ impl Replicas {
 
         // Don't deny the effect of an earlier attempt. The group answers this one from its memory.
         if let Some(Attempt { id, known_revision }) = attempt {
-            let known = known_revision.saturating_sub(replica.totals.revision_base());
+            let known = replica.totals.index_at(known_revision);
             if matches!(replica.group.recall(Request { id, known }, encoded, 0), Recalled::Reply(_)) {
                 return Ok(());
             }

@@ -82,7 +82,7 @@ impl Replicas {
             // The future is boxed, because each write would otherwise need memory for it.
             return Box::pin(self.import_local(partition, &replica, import, encoded, call)).await;
         }
-        if let kv::Command::Assign(_) | kv::Command::RaiseRevisions(_) = command {
+        if let kv::Command::Assign(_) | kv::Command::RaiseRevisions(_) | kv::Command::Lift(_) = command {
             let message = "only the leader of a partition proposes its range";
             return Err(Error::new(Reason::InvalidArgument, message));
         }
@@ -162,9 +162,13 @@ impl Replicas {
         demand: Demand,
         call: &Call,
     ) -> Result<Bytes> {
+        if self.needs_lift(replica) {
+            // The future is boxed, because each write would otherwise need memory for it.
+            Box::pin(self.lift(replica, call.deadline)).await?;
+        }
         let mut request = attempt.map(|Attempt { id, known_revision }| Request {
             id,
-            known: known_revision.saturating_sub(replica.totals.revision_base()),
+            known: replica.totals.index_at(known_revision),
         });
         if let Some((request, attempt)) = request.as_mut().filter(|it| it.known == 0).zip(attempt) {
             match self.recall_from_parent(replica, attempt, &encoded) {
@@ -188,12 +192,12 @@ impl Replicas {
         call.waits.add(Wait::Disk, disk);
         call.waits.add(Wait::Replication, unlocked - disk);
         if let (Err(ProposeError::Reused), Some(attempt)) = (&answer, attempt)
-            && let Some((since, range)) = replica.totals.assignments().last()
+            && let Some((since, range)) = replica.totals.assignments().generations().next_back()
             && range.child.is_some()
-            && attempt.known_revision < *since
+            && attempt.known_revision < range.revision_base + since
         {
             // The first attempt may have been the same batch, which was divided differently then.
-            return Err(self.forgotten_error(replica.group.key().group, since - range.revision_base));
+            return Err(self.forgotten_error(replica.group.key().group, since));
         }
         answer.map_err(|error| self.proposal_error(replica.group.key().group, error))
     }
@@ -202,11 +206,11 @@ impl Replicas {
     fn recall_from_parent(&self, child: &Replica, attempt: Attempt, command: &[u8]) -> Recalled {
         let child = child.group.key().group.0.checked_sub(1);
         let recalled = self.all().into_iter().find_map(|(_, parent)| {
-            let &(since, range) =
-                parent.totals.assignments().iter().find(|(_, range)| range.child == child)?;
+            let (since, range) =
+                parent.totals.assignments().generations().find(|(_, range)| range.child == child)?;
             let request =
                 Request { id: attempt.id, known: attempt.known_revision.saturating_sub(range.revision_base) };
-            Some(parent.group.recall(request, command, since - range.revision_base))
+            Some(parent.group.recall(request, command, since))
         });
         recalled.unwrap_or(Recalled::Unknown)
     }
@@ -261,7 +265,7 @@ impl Replicas {
             .map_err(|error| self.read_error(partition, &error.into()))
     }
 
-    fn proposal_error(&self, group: GroupId, error: ProposeError) -> Error {
+    pub(super) fn proposal_error(&self, group: GroupId, error: ProposeError) -> Error {
         let what = match group {
             GroupId::META => "group 0".to_string(),
             GroupId(number) => format!("partition {}", PartitionId(number - 1)),
@@ -289,13 +293,16 @@ impl Replicas {
     /// client knows that there was no earlier attempt, it can send the write again with the revision in the metadata.
     fn forgotten_error(&self, group: GroupId, applied: u64) -> Error {
         let partition = PartitionId(group.0.saturating_sub(1));
-        let assignment = self.replica(partition).and_then(|replica| replica.totals.assignment());
+        let assignments =
+            self.replica(partition).map(|replica| replica.totals.assignments()).unwrap_or_default();
         // Without an assignment, the partition has never had any writes.
-        let Some(range) = assignment else { return self.view.moved_error(partition, std::iter::empty()) };
+        let Some(range) = assignments.newest() else {
+            return self.view.moved_error(partition, std::iter::empty());
+        };
         let message =
             format!("partition {partition} no longer remembers whether an earlier attempt took effect");
         let (first_hash, last_hash) = (range.first, range.last);
-        KnownRevision { revision: applied + range.revision_base, first_hash, last_hash }
+        KnownRevision { revision: assignments.revision(applied), first_hash, last_hash }
             .write(Error::new(Reason::RequestForgotten, message))
     }
 

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::stopped::{StoppedNode, check_owner, inspect, read_identity};
 use super::{Plan, VERSION, copy};
-use crate::cluster::backup::revision_by_clock;
 use crate::cluster::membership::bootstrap::intent::{FENCE, JOINING};
 use crate::proto::v1::JoinIntent;
+use crate::replicas::clock::revision_by_clock;
 use crate::replicas::identity::Identity;
 use crate::storage::DataDir;
 use crate::types::{GroupId, LogKey, NodeId, PartitionId, ReplicaId};

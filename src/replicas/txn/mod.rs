@@ -127,7 +127,7 @@ impl Participant<'_> {
     /// of locking other partitions: the commit checks the same.
     pub(crate) async fn recall(&self, request: &Bytes, attempt: Attempt) -> Result<Option<TxnResponse>> {
         let Participant { replicas, partition, ref replica, call } = *self;
-        let known = attempt.known_revision.saturating_sub(replica.totals.revision_base());
+        let known = replica.totals.index_at(attempt.known_revision);
         if replica.group.recall(Request { id: attempt.id, known }, request, 0) == Recalled::NeverApplied {
             return Ok(None);
         }

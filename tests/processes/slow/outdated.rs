@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use rushkv::proto::v1;
-use rushkv_client::Client;
+use rushkv_client::{Client, Keys, Update, WatchOptions};
 use rushkv_testkit::bootstrap::{
     Engine, PEERS, ctl, ctl_until, ctl_until_status, new_nodes, wait_until_one_cluster,
 };
@@ -323,13 +324,48 @@ async fn a_recovery_from_snapshots_repeats_no_revision_or_etag() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_from_snapshots_continues_with_the_newest() {
+async fn a_cluster_from_snapshots_continues_with_the_newest_and_repeats_no_revision() {
     let (_dir, mut nodes) = start("fjall").await;
     let copies = snapshot_all(&mut nodes).await;
+    let mut lost = Vec::new();
+    for _ in 0..30 {
+        lost.push(client(&nodes[0]).put("key", "lost").await.unwrap());
+    }
     roll_back_all(&mut nodes, copies);
     nodes.iter_mut().for_each(Daemon::start);
     wait_until_healthy(&nodes).await;
     assert_eq!(read(&nodes[0]).await, "new");
+    for _ in 0..30 {
+        let next = client(&nodes[0]).put("key", "next").await.unwrap();
+        assert!(lost.iter().all(|old| old.revision < next.revision && old.etag != next.etag), "{next:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_resets_only_the_watches_that_have_seen_lost_writes() {
+    let (_dir, mut nodes) = new_nodes(1, "fjall");
+    let node = &mut nodes[0];
+    let position = async |node: &Daemon| {
+        let mut watch = client(node).watch(Keys::prefix("key")).await.unwrap();
+        while watch.next().await.unwrap().unwrap() != Update::Synced {}
+        watch.position()
+    };
+    node.start();
+    write(node, "old").await;
+    let kept = position(node).await;
+    let copy = snapshot(node).await;
+    write(node, "lost").await;
+    let lost = position(node).await;
+    node.kill();
+    roll_back(node, &copy);
+    node.start();
+    write(node, "new").await;
+    for (position, is_reset) in [(kept, false), (lost, true)] {
+        let options = WatchOptions { position, ..WatchOptions::default() };
+        let mut watch = client(node).watch_with(Keys::prefix("key"), options).await.unwrap();
+        let first = watch.next().await.unwrap().unwrap();
+        assert_eq!(first == Update::Reset, is_reset, "{first:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

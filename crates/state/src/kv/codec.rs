@@ -182,7 +182,8 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, Malformed> {
         | Command::Verdict(_)
         | Command::Assign(_)
         | Command::Forget(_)
-        | Command::RaiseRevisions(_) => None,
+        | Command::RaiseRevisions(_)
+        | Command::Lift(_) => None,
     };
     match longest_key.unwrap_or(0) {
         0..=KEY_BYTES_HARD_MAX => Ok(command),

@@ -150,6 +150,7 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         Command::Prepared(Box::new(Prepared { index: 1, intent })),
         Command::Finished(Finished { index: 1, intents: vec![released] }),
         Command::Forget(vec![attempt]),
+        Command::Lift(super::Lift { revision: 5, etag_seed: 6 }),
     ];
     let answers = [
         Response::Outcomes(outcomes.to_vec()),

@@ -22,11 +22,8 @@ use bytes::Bytes;
 use rushkv_base::codec::{Malformed, encode};
 use rushkv_base::runtime::injected;
 use rushkv_protocol::txn::effect::Changed;
-use rushkv_protocol::write::effect::revision_after_loss;
 use rushkv_protocol::write::effect::{Effect, Moment};
 use rushkv_raft::{ApplyBatch, Clock, Gate, Key, Keyspace, StateError};
-
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::assignment::{Assignment, Assignments, moment};
 use super::checksums::RecentHashes;
@@ -138,7 +135,7 @@ impl Machine {
     }
 
     fn publish_assignment(&self) {
-        *self.totals.assignments.write() = self.assignments.history();
+        *self.totals.assignments.write() = Arc::new(self.assignments.clone());
     }
 
     fn moment(&self, index: u64, batch: &ApplyBatch<'_>) -> Moment {
@@ -563,16 +560,16 @@ impl rushkv_raft::Machine for Machine {
                 return Ok(encode(&Response::Done));
             }
             Command::RaiseRevisions(least) => {
-                if let Some(old) = self.assignments.at(index).copied() {
-                    let revision_base = revision_after_loss(least, old.revision_base + index);
-                    // With a clock that is behind, two recoveries of the same disk get the same revisions.
-                    let etag_seed = xxh3_64_with_seed(&least.to_le_bytes(), old.etag_seed);
-                    let generation = old.generation + 1;
-                    self.assign(
-                        index,
-                        Assignment { revision_base, etag_seed, generation, child: None, ..old },
-                        batch,
-                    );
+                if let Some(raised) = self.assignments.raised(index, least) {
+                    self.assign(index, raised, batch);
+                }
+                return Ok(encode(&Response::Done));
+            }
+            Command::Lift(lift) => {
+                // A replay starts at the checkpoint, and the feed at the last change.
+                if self.assignments.lift(index, lift, self.checkpointed.min(self.last_change)) {
+                    batch.put(batch.key([ASSIGNMENTS]), self.assignments.encode());
+                    self.reassigned = true;
                 }
                 return Ok(encode(&Response::Done));
             }

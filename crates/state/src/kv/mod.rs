@@ -27,9 +27,9 @@ pub mod txn;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
-use rushkv_base::version::FIRST_VERSION;
+use rushkv_base::version::{FIRST_VERSION, VERSION_3};
 
-pub use assignment::Assignment;
+pub use assignment::{Assignment, Assignments, Lift};
 pub use codec::{decode_command, decode_response, encode_command};
 pub use expiry::{Expired, expire};
 pub use import::{Import, Imported};
@@ -79,6 +79,8 @@ pub enum Command {
     Finished(txn::Finished),
     /// Deletes the decisions of transactions that all their partitions have finished.
     Forget(Vec<txn::AttemptId>),
+    /// Precedes the first write that a process logs in the partition.
+    Lift(Lift),
 }
 
 /// What the leader has decided on the basis of any records. Replicas store it without a check.
@@ -114,6 +116,7 @@ impl Command {
             | Command::Finished(_)
             | Command::Forget(_)
             | Command::Decided(_) => FIRST_VERSION,
+            Command::Lift(_) => VERSION_3,
         }
     }
 
@@ -132,7 +135,8 @@ impl Command {
             | Command::ComputeHash
             | Command::Verdict(_)
             | Command::Assign(_)
-            | Command::RaiseRevisions(_) => false,
+            | Command::RaiseRevisions(_)
+            | Command::Lift(_) => false,
         }
     }
 
@@ -149,7 +153,8 @@ impl Command {
             | Command::Verdict(_)
             | Command::Assign(_)
             | Command::Import(_)
-            | Command::RaiseRevisions(_) => false,
+            | Command::RaiseRevisions(_)
+            | Command::Lift(_) => false,
         }
     }
 }

@@ -7,7 +7,7 @@ use parking_lot::RwLock;
 use rushkv_raft::Clock;
 
 use super::txn::Pending;
-use super::{Assignment, PrefixUsage};
+use super::{Assignment, Assignments, PrefixUsage};
 
 /// What a state machine publishes for other tasks: its statistics, its range, its status and its transactions.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub struct Totals {
     pub(super) written: AtomicBool,
     pub(super) halted: AtomicBool,
     pub(super) consistent: AtomicBool,
-    pub(super) assignments: RwLock<Arc<[(u64, Assignment)]>>,
+    pub(super) assignments: RwLock<Arc<Assignments>>,
     pub(super) moved_bytes: AtomicU64,
     pub(super) expiring: AtomicU64,
     pub(super) expiry_index_corrupted: AtomicBool,
@@ -32,11 +32,10 @@ impl Totals {
     /// Returns the partition's current assignment. Check it after reading records: if the range has changed in the
     /// meantime, the partition may already have deleted some of the records.
     pub fn assignment(&self) -> Option<Assignment> {
-        self.assignments.read().last().map(|(_, assignment)| *assignment)
+        self.assignments.read().newest().copied()
     }
 
-    /// Returns all assignments so far, each with the revision from which it applies.
-    pub fn assignments(&self) -> Arc<[(u64, Assignment)]> {
+    pub fn assignments(&self) -> Arc<Assignments> {
         self.assignments.read().clone()
     }
 
@@ -50,9 +49,9 @@ impl Totals {
         self.moved_bytes.load(Ordering::Relaxed)
     }
 
-    /// See [`Assignment::revision_base`].
-    pub fn revision_base(&self) -> u64 {
-        self.assignment().map_or(0, |assignment| assignment.revision_base)
+    /// See [`Assignments::index_at`].
+    pub fn index_at(&self, revision: u64) -> u64 {
+        self.assignments.read().index_at(revision)
     }
 
     pub fn keys(&self) -> u64 {

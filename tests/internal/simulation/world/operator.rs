@@ -43,7 +43,7 @@ pub async fn bootstrap_with(nodes: u32, replicas: u32, partitions: u32) {
     let form = CreateCluster {
         cluster_id: CLUSTER_ID.into(),
         cluster_name: CLUSTER_ID.into(),
-        version: meta::FIRST_VERSION,
+        version: meta::supported_version(),
         replicas,
         partitions,
         awaits_restore: false,
@@ -118,7 +118,7 @@ async fn join(rng: &Rng, recovers_prefix: bool) {
         name,
         zone: String::new(),
         weight: 1,
-        version_max: meta::FIRST_VERSION,
+        version_max: meta::supported_version(),
     };
     let Response::Number(id) = propose(rng, Command::Join(join)).await else {
         panic!("a join must return a node number");

@@ -49,3 +49,14 @@ fn no_etag_repeats_in_a_batch_another_cluster_or_a_second_recovery() {
     }
     assert_eq!(seen.len(), 4 * 2 * 3);
 }
+
+#[test]
+fn a_lift_gives_new_etags_even_if_the_clock_is_behind() {
+    let written = [1 << 40, 1 << 50].map(|etag_seed| {
+        let mut bench = Bench::new(Kind::Memory);
+        let mut machine = assigned_machine(&mut bench, true);
+        bench.apply(&mut machine, 1, encode_command(&Command::Lift(Lift { revision: 0, etag_seed })));
+        etags(&mut bench, &mut machine, 2, &[Write::put("k", "v")])
+    });
+    assert_ne!(written[0], written[1]);
+}

@@ -31,7 +31,7 @@ use rushkv_storage::Order;
 use super::{AttemptId, Frozen, Report};
 use crate::kv::expiry::{index_key, split_index_key};
 use crate::kv::feed::{Detail, Read, Ring, Stop};
-use crate::kv::{Assignment, StateError, Totals, Txn};
+use crate::kv::{Assignment, Assignments, StateError, Totals, Txn};
 pub(super) use holds::delays;
 pub use holds::{HOLD_MAX, Hold, Holds};
 pub use pins::{Ending, Pin, Pins};
@@ -122,6 +122,7 @@ pub struct Validity {
 pub struct Standing {
     pub index: u64,
     pub assignment: Option<Assignment>,
+    assignments: Arc<Assignments>,
     pub time: u64,
     pub has_expiring_keys: bool,
     pub frozen: Frozen,
@@ -141,6 +142,7 @@ impl Standing {
         Standing {
             index,
             assignment: totals.assignment(),
+            assignments: totals.assignments(),
             time: totals.time(),
             has_expiring_keys,
             frozen,
@@ -190,12 +192,11 @@ impl Standing {
     /// Returns whether the scope has had no change and no new writer since it was seen. Comparing the records would miss a key
     /// that was created and deleted again.
     pub fn is_unchanged(&self, feed: &Ring, Validity { scope, seen }: &Validity) -> bool {
-        let Some(assignment) = self.assignment.filter(|_| self.serves(seen.generation)) else { return false };
-        if self.writers.iter().any(|writer| writer.index > seen.index) {
+        if !self.serves(seen.generation) || self.writers.iter().any(|writer| writer.index > seen.index) {
             return false;
         }
-        let until = assignment.revision_base + self.index;
-        let mut after = assignment.revision_base.saturating_add(seen.index);
+        let until = self.assignments.revision(self.index);
+        let mut after = self.assignments.revision(seen.index.min(self.index));
         loop {
             match feed.read(scope.ranges(), after, until, Detail::Keys) {
                 Read::Batch(batch) if !batch.changes.is_empty() => return false,
