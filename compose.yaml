@@ -1,6 +1,7 @@
 # Three nodes on one machine, without TLS and tokens. docs/operations/container.md explains them.
 #
-#     docker compose up
+#     docker compose run --rm init    the first time: starts the nodes, and creates their cluster
+#     docker compose up -d            later
 #
 # Add `--profile monitoring` before `up` for Prometheus and Grafana.
 name: rushkv
@@ -19,7 +20,7 @@ x-settings: &settings
   # Everyone who can connect has full access, so all ports are published only on 127.0.0.1.
   RUSHKV__SECURITY__INSECURE: "true"
 
-# No node depends on another: none is healthy until all three run.
+# No node depends on another: none is healthy until their cluster exists.
 services:
   kv1:
     <<: *node
@@ -39,6 +40,14 @@ services:
     environment: {<<: *settings, RUSHKV__ADVERTISE_ADDR: "kv3:8080"}
     ports: ["127.0.0.1:8082:8080"]
     volumes: ["kv3:/data"]
+
+  # The profile keeps `up` from running this: volumes that are empty by mistake must not become a new cluster.
+  init:
+    <<: *node
+    profiles: [init]
+    restart: "no"
+    depends_on: [kv1, kv2, kv3]
+    command: [rushkvctl, cluster, init, --server=kv1:8080, --timeout=1m]
 
   prometheus:
     profiles: [monitoring]

@@ -148,6 +148,8 @@ def rushkv(nodes, variables=(), build=None, site=LOOPBACK):
     ]
 
     def is_healthy():
+        if site.host(1) != HOST:
+            run([ctl, "-s", address.split(",")[0], "cluster", "init"], ok=None)
         return run([ctl, "-s", address, "cluster", "health"], ok=None).returncode == 0
 
     with processes(commands, is_healthy, site) as pids:

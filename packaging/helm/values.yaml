@@ -25,8 +25,7 @@ image:
 # Otherwise, the keys that these nodes hold can't be read or written until you raise the number again.
 replicas: 3
 
-# Whether the nodes may create a cluster if all of their volumes are empty. Set it to false after the installation. A node reads it
-# when it starts.
+# Whether `helm install` and `rushkvctl cluster init` may create a cluster if all volumes are empty. A node reads it when it starts.
 bootstrap: true
 
 # The volume of each node. To grow the volumes later, edit their claims instead of this value. The chart never deletes a volume.

@@ -44,6 +44,9 @@ pub trait ControlPlane: Backend {
     /// Returns the ID of the cluster, or the reason why the node serves none.
     fn served_cluster(&self) -> Result<String>;
 
+    /// Returns the IDs of the clusters that this one was restored or recovered from.
+    fn ancestors(&self) -> Vec<String>;
+
     /// Returns the name and the address of each member. The list is empty if the node has no metadata yet.
     fn member_addresses(&self) -> Vec<(String, String)>;
 
@@ -97,6 +100,10 @@ impl ControlPlane for Node {
 
     fn served_cluster(&self) -> Result<String> {
         self.view.served_cluster()
+    }
+
+    fn ancestors(&self) -> Vec<String> {
+        self.view.cluster().map(|cluster| cluster.state.backups.ancestors.clone()).unwrap_or_default()
     }
 
     fn member_addresses(&self) -> Vec<(String, String)> {

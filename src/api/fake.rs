@@ -252,6 +252,10 @@ impl ControlPlane for Fake {
         Ok("c1".into())
     }
 
+    fn ancestors(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     fn member_addresses(&self) -> Vec<(String, String)> {
         Vec::new()
     }

@@ -40,9 +40,16 @@ pub struct Options {
 }
 
 impl Options {
+    /// Returns whether the node creates a cluster without `cluster init`. On loopback, it can't be in the place of a member
+    /// of a cluster on other machines. A cluster that awaits a restore accepts no writes.
+    pub(crate) fn needs_no_init(&self) -> bool {
+        let is_local = HostPort::parse(&self.advertise_addr, None).is_ok_and(|address| address.is_loopback());
+        self.may_bootstrap && (is_local || self.bootstrap.awaits_restore)
+    }
+
     /// Returns whether the node would create a cluster of its own if it started on an empty disk.
     pub(crate) fn bootstraps_alone(&self) -> bool {
-        self.may_bootstrap && self.peers.iter().all(|peer| is_own_address(peer, &self.advertise_addr))
+        self.needs_no_init() && self.peers.iter().all(|peer| is_own_address(peer, &self.advertise_addr))
     }
 }
 

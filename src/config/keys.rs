@@ -153,12 +153,13 @@ settings! {
     "data_dir" = "/var/lib/rushkv" => data_dir: PathBuf, Kind::Dir, Reload::Restart;
 
     /// Addresses of the nodes of the cluster, with or without this one. A new node joins their cluster, or bootstraps
-    /// one with them. A host name that is not a node's own serves only to join. If the list is empty, the node bootstraps a
-    /// cluster of its own. Members use the list to find each other after their addresses have changed.
+    /// one with them. A host name that is not a node's own serves only to join. If the list is empty, a new cluster has only
+    /// this node. Members use the list to find each other after their addresses have changed.
     "peers" = [] => peers: Vec<HostPort>, Kind::AddrList, Reload::Restart;
 
-    /// Allow this node to bootstrap a cluster if its data directory is empty and its peers have none. With false, it
-    /// waits until it can join one. Once your cluster exists, false rules out a second one.
+    /// Allow this node to bootstrap a cluster if its data directory is empty and its peers have none. It waits for
+    /// `rushkvctl cluster init`, unless it advertises a loopback address or has `cluster.await_restore`. With false, it
+    /// refuses that command, too, and waits until it can join a cluster.
     "bootstrap" = true => may_bootstrap: bool, Kind::Bool, Reload::Restart;
 
     /// Failure domain of this node, such as a rack or a site. Replicas are spread across zones first.

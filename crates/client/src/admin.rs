@@ -111,6 +111,16 @@ impl Client {
         Ok(answer.nodes)
     }
 
+    /// Creates a cluster of the node that responds and its peers, unless that node is a member of one.
+    ///
+    /// # Errors
+    ///
+    /// [`ClusterRefused`](crate::error::Reason::ClusterRefused): a peer does not respond in time, or is not empty.
+    pub async fn init_cluster(&self) -> Result<v1::InitResponse> {
+        let send = |channel, request| async move { maintenance_client(channel).init(request).await };
+        self.query(v1::InitRequest {}, send).await
+    }
+
     /// Makes a removed node set its data aside and join again. The client has to be connected to this node. If `node` is
     /// empty, the node that responds does so.
     ///

@@ -183,10 +183,7 @@ impl Caller<'_> {
                 discovery::learn_cluster(self.inner, &endpoint);
             }
             let failed = match answer {
-                Ok(response) => {
-                    self.inner.discovery.record_response();
-                    return Ok((response.into_inner(), endpoint.name.clone()));
-                }
+                Ok(response) => return Ok((response.into_inner(), endpoint.name.clone())),
                 Err(failed) => failed,
             };
             let is_retried = may_retry(kind, &failed.error);

@@ -2,7 +2,8 @@
 //! the old members may have returned after a recovery.
 //!
 //! A new client asks all its endpoints. From then on, every call names the cluster, and nodes of other clusters reject it.
-//! The client asks again only when its cluster seems to be gone.
+//! The client asks again only when its cluster seems to be gone, and then moves only to one that was restored or recovered
+//! from it. Any other would report its keys as absent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use rushkv_protocol::error::{Error, Reason, Result};
+use rushkv_protocol::proto::v1;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::warn;
@@ -25,9 +27,6 @@ const GRACE: Duration = Duration::from_millis(250);
 /// Minimum time between two discoveries.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long another cluster has to serve before a client moves to it. A second cluster is fenced sooner.
-const PROBATION: Duration = Duration::from_secs(3);
-
 type Finished = (Instant, Result<()>);
 
 /// The state of a client's discovery.
@@ -37,10 +36,6 @@ pub(super) struct Discovery {
     is_done: AtomicBool,
     /// Whether the only endpoint is being asked for its cluster.
     is_asking: AtomicBool,
-    /// The cluster that has replaced the client's cluster, and when the client first noticed this.
-    successor: parking_lot::Mutex<Option<(String, Instant)>>,
-    /// Whether the client's own cluster has responded since the successor was last noticed.
-    has_responded: AtomicBool,
     /// When the last discovery ended, and its result. Locked during a discovery.
     last: Arc<Mutex<Option<Finished>>>,
 }
@@ -48,21 +43,6 @@ pub(super) struct Discovery {
 impl Discovery {
     pub(super) fn is_done(&self) -> bool {
         self.is_done.load(Ordering::Relaxed)
-    }
-
-    /// Records that the client's cluster still exists, which restarts the probation of any other.
-    pub(super) fn record_response(&self) {
-        // Each call does this, and a load costs less than a store that all threads share.
-        if !self.has_responded.load(Ordering::Relaxed) {
-            self.has_responded.store(true, Ordering::Relaxed);
-        }
-    }
-
-    fn has_passed_probation(&self, cluster: &str) -> bool {
-        let has_responded = self.has_responded.swap(false, Ordering::Relaxed);
-        let mut successor = self.successor.lock();
-        successor.take_if(|(id, _)| has_responded || id != cluster);
-        successor.get_or_insert_with(|| (cluster.into(), Instant::now())).1.elapsed() >= PROBATION
     }
 }
 
@@ -75,7 +55,7 @@ pub(super) fn learn_cluster(inner: &Arc<Inner>, endpoint: &Arc<Endpoint>) {
     let (inner, endpoint) = (inner.clone(), endpoint.clone());
     tokio::spawn(async move {
         match endpoint.identify().await {
-            Some(id) if inner.pool.cluster().is_none() => inner.pool.adopt(&id, |_| true),
+            Some(served) if inner.pool.cluster().is_none() => inner.pool.adopt(&served.cluster_id, |_| true),
             Some(_) => {}
             None => sleep(INTERVAL).await,
         }
@@ -125,15 +105,16 @@ async fn choose(inner: &Inner, grace: Duration) -> Result<()> {
     // Each request has a timeout. A client waits for all of them before it leaves its cluster.
     let mut until = started + 2 * inner.settings.connect_timeout;
     while let Ok(Some((endpoint, served))) = timeout_at(until, answers.next()).await {
-        let Some(id) = served else { continue };
+        let Some(v1::IdentifyResponse { cluster_id: id, ancestors, .. }) = served else { continue };
         if own.as_ref() == Some(&id) {
             endpoint.mark_healthy();
-            inner.discovery.record_response();
             is_done.store(true, Ordering::Relaxed);
             return Ok(());
         }
-        if own.is_none() {
-            until = until.min(Instant::now() + grace.max(started.elapsed()));
+        match &own {
+            None => until = until.min(Instant::now() + grace.max(started.elapsed())),
+            Some(own) if ancestors.contains(own) => {}
+            Some(_) => continue,
         }
         clusters.entry(id).or_default().push(&endpoint.name);
     }
@@ -148,11 +129,12 @@ async fn choose(inner: &Inner, grace: Duration) -> Result<()> {
         return Err(Error::new(Reason::InvalidArgument, message));
     }
     // If no endpoint serves a cluster, the attempts of the call will show why.
-    if let Some((id, names)) = clusters.first_key_value()
-        && (own.is_none() || inner.discovery.has_passed_probation(id))
-    {
+    if let Some((id, names)) = clusters.first_key_value() {
         if own.is_some() {
-            warn!(cluster_id = id, "moving to another cluster, because no node serves the previous one");
+            warn!(
+                cluster_id = id,
+                "moving to another cluster, which was restored or recovered from the previous one"
+            );
         }
         pool.adopt(id, |address| names.contains(&address));
         for endpoint in pool.all().iter() {
@@ -163,20 +145,4 @@ async fn choose(inner: &Inner, grace: Duration) -> Result<()> {
         is_done.store(true, Ordering::Relaxed);
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_response_of_the_own_cluster_restarts_the_probation() {
-        let discovery = Discovery::default();
-        assert!(!discovery.has_passed_probation("other"));
-        sleep(PROBATION).await;
-        discovery.record_response();
-        assert!(!discovery.has_passed_probation("other"));
-        sleep(PROBATION).await;
-        assert!(discovery.has_passed_probation("other"));
-    }
 }

@@ -142,7 +142,7 @@ impl Endpoint {
     }
 
     /// Asks the node which cluster it serves. Returns `None` if it serves none, or does not respond in time.
-    pub(super) async fn identify(&self) -> Option<String> {
+    pub(super) async fn identify(&self) -> Option<v1::IdentifyResponse> {
         let mut request = tonic::Request::new(v1::IdentifyRequest {});
         self.add_metadata(request.metadata_mut());
         request.metadata_mut().remove(CLUSTER);
@@ -154,7 +154,7 @@ impl Endpoint {
         let answer = rpc::attempt(Kind::Read, channel, request, limit, &send).await;
         let identity = answer.map_err(|failed| self.credential.review(failed.error)).ok()?.into_inner();
         self.credential.note_user(&identity.user);
-        Some(identity.cluster_id)
+        Some(identity)
     }
 
     /// Finds out in the background whether the node serves the client's cluster. Does nothing if a check is in flight.
@@ -165,7 +165,9 @@ impl Endpoint {
         let endpoint = self.clone();
         tokio::spawn(async move {
             match endpoint.identify().await {
-                Some(id) if endpoint.cluster.as_ref().is_none_or(|own| *own == id) => endpoint.mark_healthy(),
+                Some(served) if endpoint.cluster.as_ref().is_none_or(|own| *own == served.cluster_id) => {
+                    endpoint.mark_healthy()
+                }
                 _ => endpoint.mark_unhealthy(),
             }
             endpoint.health.is_checked.store(false, Ordering::Relaxed);

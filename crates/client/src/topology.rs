@@ -106,7 +106,6 @@ fn apply(inner: &Inner, topology: v1::Topology) -> bool {
     let is_valid = inner.routes.replace(&topology, &inner.pool).is_ok();
     if is_valid {
         inner.revisions.learn_all(&topology);
-        inner.discovery.record_response();
     }
     is_valid
 }

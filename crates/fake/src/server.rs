@@ -518,6 +518,10 @@ impl v1::maintenance_server::Maintenance for State {
         .await
     }
 
+    async fn init(&self, _: Request<v1::InitRequest>) -> Result<Response<v1::InitResponse>, Status> {
+        Err(Status::unimplemented("init"))
+    }
+
     async fn rejoin(&self, _: Request<v1::RejoinRequest>) -> Result<Response<v1::RejoinResponse>, Status> {
         Err(Status::unimplemented("rejoin"))
     }

@@ -48,6 +48,10 @@ impl Cluster {
         for node in &mut cluster.nodes {
             node.start();
         }
+        if !cluster.hosts.is_empty() {
+            let client = rushkv_client::Client::connect(&cluster.nodes[0].address()).unwrap();
+            client.with_timeout(WAIT_MAX).init_cluster().await.unwrap();
+        }
         cluster.wait_until_serving().await;
         cluster
     }

@@ -10,7 +10,7 @@ spec:
     matchLabels: {{- include "rushkv.selector" (list . "node") | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    # The other nodes, the job for users, and backups.
+    # The other nodes, the jobs, and backups.
     - ports: [{port: 8080, protocol: TCP}]
       from:
         - podSelector:

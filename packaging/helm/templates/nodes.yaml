@@ -28,7 +28,7 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{ include "rushkv.labels" (list . "node" dict) }}
 data:
-  # A cluster is created only if all of these pods run with an empty volume.
+  # A cluster is created only on request, and only if all of these pods run with an empty volume.
   RUSHKV__PEERS: {{ join "," $peers | quote }}
   RUSHKV__BOOTSTRAP: {{ and (or .Values.bootstrap .Values.backup.restore) (not (empty $peers)) | quote }}
   RUSHKV__CLUSTER__AWAIT_RESTORE: {{ .Values.backup.restore | quote }}

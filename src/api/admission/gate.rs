@@ -89,6 +89,7 @@ fn check_grpc_conditions(headers: &HeaderMap) -> Result<()> {
 pub(in crate::api) fn check_cluster(node: &impl Backend, cluster: Option<&str>) -> Result<()> {
     let Some(cluster) = cluster.filter(|id| !node.belongs_to_cluster(id)) else { return Ok(()) };
     let message = "the call is addressed to a cluster that this node does not belong to; if the cluster is being \
-                   restored, retry afterwards";
+                   restored, retry afterwards; if the node has started without its data, mount its disk; to use a new \
+                   cluster, restart the client";
     Err(Error::new(Reason::WrongCluster, message).with(REQUESTED_CLUSTER, excerpt(cluster)))
 }

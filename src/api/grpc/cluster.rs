@@ -44,6 +44,7 @@ impl<N: ControlPlane> Cluster for Service<N> {
         let mut response = v1::IdentifyResponse {
             node: self.node.name().into(),
             addresses: self.node.member_addresses().into_iter().collect(),
+            ancestors: self.node.ancestors(),
             has_secret: self.node.tls().is_some(),
             ..Default::default()
         };

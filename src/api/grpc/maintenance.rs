@@ -27,6 +27,15 @@ impl Maintenance for NodeService {
         respond(limit.read(self.node.integrity.scrub()).await)
     }
 
+    async fn init(&self, request: Request<v1::InitRequest>) -> RpcResult<v1::InitResponse> {
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let initialized = limit.write(self.node.membership.init(limit.node)).await;
+        if initialized.as_ref().is_ok_and(|response| response.changed) {
+            self.node.audit.record(by, "cluster init".into());
+        }
+        respond(initialized)
+    }
+
     async fn compact(&self, request: Request<v1::CompactRequest>) -> RpcResult<v1::CompactResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
         let started = limit.read(self.node.compaction.compact(&request.get_ref().node, by, limit.node)).await;

@@ -1,6 +1,7 @@
 //! Opens this node's replica of group 0, which makes it a member: at a restart, after a bootstrap, or after a join.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::bootstrap::intent::BOOTSTRAP;
 use super::{Membership, random_id};
@@ -45,7 +46,7 @@ fn bootstrap_alone(data_dir: &DataDir, options: &Options) -> Result<Identity> {
 
 impl Membership {
     /// Continues as the member or with the bootstrap that the data directory names. Without either, and without peers,
-    /// creates a single-node cluster if the node may.
+    /// creates a single-node cluster if the node needs no `cluster init`.
     pub(crate) async fn resume(
         self: &Arc<Self>,
         identity: Option<Identity>,
@@ -66,7 +67,8 @@ impl Membership {
                 self.publish_isolation();
             }
             (None, Some(bootstrap)) => self.prepare_bootstrap(bootstrap).await?,
-            (None, None) if self.options.may_bootstrap && !has_peers => {
+            (None, None) if self.options.needs_no_init() && !has_peers => {
+                self.view.is_founder.store(true, Ordering::Relaxed);
                 let identity = bootstrap_alone(&self.data_dir, &self.options)?;
                 self.set_local_member(identity, None, Group0Origin::Initialize, &[]).await?;
             }

@@ -16,6 +16,7 @@ pub mod standing;
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::cluster::options::Options;
 use crate::error::{Error, Reason, Result};
@@ -50,9 +51,15 @@ pub struct Membership {
     announcements: Announcements,
     /// Where the peers have led in the last round of `Hello` requests before this node became a member.
     seen: watch::Sender<Vec<SeenPeer>>,
+    /// The addresses of a cluster that has a member with this node's name and address, while this node has no cluster.
+    expected_by: OnceLock<Vec<String>>,
+    /// Each running `cluster init` holds a receiver.
+    init_calls: watch::Sender<()>,
+    started: Instant,
     /// Progress of dissolving this node's own cluster.
     dissolution: watch::Sender<Dissolution>,
-    /// Held while the node accepts a bootstrap or a rejoin, and while a bootstrap initializes group 0.
+    /// Held while the node accepts a bootstrap, an invitation or a rejoin, while it asks for admission, and while
+    /// a bootstrap initializes group 0.
     bootstrap_lock: tokio::sync::Mutex<()>,
 }
 
@@ -82,6 +89,9 @@ impl Membership {
             fence,
             announcements: Default::default(),
             seen: Default::default(),
+            expected_by: OnceLock::new(),
+            init_calls: watch::Sender::new(()),
+            started: Instant::now(),
             dissolution: watch::Sender::new(Dissolution::Undecided),
             bootstrap_lock: Default::default(),
         })

@@ -101,8 +101,14 @@ impl Membership {
         join_all(answers).await;
     }
 
-    /// Fences this node if it has created its own cluster in the place of a member of the caller's cluster.
+    /// Fences this node if it has created its own cluster in the place of a member of the caller's cluster. Without a
+    /// cluster and without peers, it turns to the caller's cluster instead, which rules out `cluster init`.
     pub(super) async fn check_caller(&self, caller: &v1::PeerState) {
+        let own = self.own_member();
+        if self.view.local_member().is_none() && self.options.peers.is_empty() && expects(caller, &own) {
+            let addresses = caller.members.iter().map(|member| member.address.clone());
+            self.expected_by.get_or_init(|| addresses.collect());
+        }
         if is_stand_in(&self.peer_state(), caller) {
             let (name, dir) = (self.view.name(), self.data_dir.path().display());
             let message = format!(
@@ -215,13 +221,17 @@ fn member_at<'a>(members: &'a [v1::Member], address: &str, other: &v1::PeerState
 /// same name and address. If that member has this very disk, one of the two clusters is a recovery of the other.
 fn is_stand_in(me: &v1::PeerState, caller: &v1::PeerState) -> bool {
     let [only] = &me.members[..] else { return false };
-    let is_replaced = |it: &v1::Member| {
-        it.name == only.name
-            && canonical(&it.address) == canonical(&only.address)
-            && it.disk_id != only.disk_id
+    caller.cluster_id != me.cluster_id && caller.has_leader && expects(caller, only)
+}
+
+/// Returns whether the caller's cluster has a member with the name and the address of `node`, but with another disk.
+fn expects(caller: &v1::PeerState, node: &v1::Member) -> bool {
+    let is_replaced = |member: &v1::Member| {
+        member.name == node.name
+            && canonical(&member.address) == canonical(&node.address)
+            && member.disk_id != node.disk_id
     };
-    let is_other = !caller.cluster_id.is_empty() && caller.cluster_id != me.cluster_id;
-    is_other && caller.has_leader && !caller.is_excluded && caller.members.iter().any(is_replaced)
+    !caller.cluster_id.is_empty() && !caller.is_excluded && caller.members.iter().any(is_replaced)
 }
 
 /// Returns whether the node with this disk id used to be a member and was removed.

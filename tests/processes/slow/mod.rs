@@ -25,6 +25,7 @@ mod decommission;
 mod divergence;
 mod forwarding;
 mod hostile;
+mod init;
 mod member_faults;
 mod outdated;
 mod replacement;

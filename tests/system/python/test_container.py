@@ -113,6 +113,14 @@ def test_compose_publishes_ports_only_on_loopback_and_mounts_files_that_exist(co
     assert len(binds) == 2 and all(map(os.path.exists, binds)), binds
 
 
+def test_only_the_documented_command_of_compose_creates_a_cluster(compose):
+    assert "init" not in compose["services"]
+    program = conda_environment("docker-compose") / "bin/docker-compose"
+    init = json.loads(run([program, "--profile=init", "config", "--format=json"]).stdout)["services"]["init"]
+    assert (init["restart"], set(init["depends_on"])) == ("no", {"kv1", "kv2", "kv3"})
+    run([binary("rushkvctl"), *init["command"][1:], "--help"])
+
+
 def test_the_nodes_and_prometheus_accept_their_settings_from_compose(compose, scratch):
     for name in ("kv1", "kv2", "kv3"):
         service = compose["services"][name]

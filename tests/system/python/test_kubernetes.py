@@ -196,7 +196,11 @@ def test_the_objects_without_running_pods(subtests, api):
 
     # helm install and helm upgrade succeed, and create no Secret.
     release.helm("install", "kv", CHART, "--no-hooks", f"--set={','.join(VALUES)}")
+    assert "cluster init" in release.helm("get", "manifest", "kv").stdout
     release.helm("upgrade", "kv", CHART, "--no-hooks", "--reuse-values", "--set=replicas=5,image.tag=v2")
+    with subtests.test("neither an upgrade nor a sync creates a cluster"):
+        assert "cluster init" not in release.helm("get", "manifest", "kv").stdout
+        assert "cluster init" not in run(["helm", "template", CHART, "--set=image.repository=rushkv"]).stdout
     assert "kind: Secret" not in release.helm("get", "manifest", "kv").stdout
 
     with subtests.test("values with a wrong name or type are refused"):
@@ -411,10 +415,10 @@ def test_a_subchart_with_the_settings_of_a_platform(subtests, api, scratch):
     run(["helm", "install", *arguments])
     kinds = "statefulsets,jobs,deployments,services,networkpolicies,serviceaccounts"
     objects = json.loads(run(["kubectl", "get", kinds, "--selector=team=shop", "-o", "json"]).stdout)["items"]
-    assert len(objects) == 7 and all(each["metadata"]["name"].startswith("shop-rushkv") for each in objects)
+    assert len(objects) == 8 and all(each["metadata"]["name"].startswith("shop-rushkv") for each in objects)
     with subtests.test("all pods get the settings"):
         pods = [each["spec"]["template"] for each in objects if "template" in each.get("spec", {})]
-        assert len(pods) == 3
+        assert len(pods) == 4
         for pod in pods:
             assert pod["metadata"]["labels"]["tier"] == "data" and pod["metadata"]["annotations"] == {"note": "text"}
             assert (pod["spec"]["priorityClassName"], pod["spec"]["serviceAccountName"]) == ("high", "shop-rushkv")

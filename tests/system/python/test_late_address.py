@@ -28,4 +28,5 @@ def test_the_service_starts_once_its_address_is_there(as_root):
                 lambda: machine.show(UNIT, "ActiveState")["ActiveState"] == "active",
                 30 * SLACK,
             )
+            machine.run(["rushkvctl", "cluster", "init", "--timeout=1m"])
             machine.run(["rushkv-cli", "put", "key", "value"])

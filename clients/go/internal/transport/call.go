@@ -199,7 +199,6 @@ func (c *call) observe(a attempt, forwarded hint, err *Error) {
 			a.node.setHealthy(true)
 		}
 		if err == nil {
-			a.cluster.recordResponse()
 			c.pool.config.Credential.wasAccepted.Store(true)
 		}
 	case !err.isTimeout():

@@ -16,19 +16,14 @@ const (
 	grace = 250 * time.Millisecond
 	// discoveryInterval is the minimum time between two discoveries.
 	discoveryInterval = 200 * time.Millisecond
-	// probation is how long another cluster has to serve before a client moves to it. A second cluster is fenced sooner.
-	probation = 3 * time.Second
 )
 
 // discovery decides which cluster a client uses. Its addresses can lead to several: a node may have started on an empty
-// disk, or the old members may have returned after a recovery.
+// disk, or the old members may have returned after a recovery. A client moves only to a cluster that was restored or
+// recovered from its own. Any other would report its keys as absent.
 type discovery struct {
 	mu   sync.Mutex
 	last *survey
-
-	// The cluster that has replaced the client's own, and since when. Only the running survey uses these.
-	successor      string
-	successorSince time.Time
 }
 
 // survey is one run of the discovery. Its fields are valid once done is closed.
@@ -75,30 +70,33 @@ func (p *Pool) chooseCluster() *Error {
 		return severalClusters(clusters)
 	}
 	for id, members := range clusters {
-		if own == nil || p.discovery.hasPassedProbation(id, own) {
-			p.adopt(id, members)
-		}
+		p.adopt(id, members)
 		return nil
 	}
 	return failure
 }
 
 // identifyAll returns the nodes that have responded, by the id of their cluster, and the most useful error of the others.
+// If the client has a cluster, it leaves out the nodes of those that don't descend from it.
 func (p *Pool) identifyAll(own *cluster) (map[string][]*node, *Error) {
 	type response struct {
 		from *node
 		id   string
 		err  *Error
+		// isEligible says whether the client may use this cluster.
+		isEligible bool
 	}
 	nodes, started := p.all(), time.Now()
 	responses := make(chan response, len(nodes))
 	for _, n := range nodes {
 		p.Go(func() {
-			id, err := n.identify()
+			identity, err := n.identify()
+			id := identity.GetClusterId()
 			if current := p.cluster.Load(); current != nil && current.id == id {
 				n.setHealthy(true)
 			}
-			responses <- response{n, id, err}
+			isEligible := own == nil || own.id == id || slices.Contains(identity.GetAncestors(), own.id)
+			responses <- response{n, id, err, isEligible}
 		})
 	}
 
@@ -112,7 +110,7 @@ func (p *Pool) identifyAll(own *cluster) (map[string][]*node, *Error) {
 				if failure == nil || r.err.isResponse || failure.isTimeout() {
 					failure = r.err
 				}
-			} else {
+			} else if r.isEligible {
 				clusters[r.id] = append(clusters[r.id], r.from)
 			}
 			// A client waits for all nodes only before it leaves its cluster.
@@ -131,14 +129,6 @@ func (p *Pool) identifyAll(own *cluster) (map[string][]*node, *Error) {
 	return clusters, failure
 }
 
-func (d *discovery) hasPassedProbation(id string, own *cluster) bool {
-	if own.hasResponded.Swap(false) || d.successor != id {
-		d.successor = id
-		d.successorSince = time.Now()
-	}
-	return time.Since(d.successorSince) >= probation
-}
-
 // adopt makes all further calls go to a cluster, of which these nodes are members.
 func (p *Pool) adopt(id string, members []*node) {
 	p.change(func(nodes []*node) []*node {
@@ -149,7 +139,7 @@ func (p *Pool) adopt(id string, members []*node) {
 	}
 	if previous := p.cluster.Swap(newCluster(id)); previous != nil {
 		close(previous.isLeft)
-		p.Logger().Warn("moving to another cluster, because no node serves the previous one", "cluster_id", id)
+		p.Logger().Warn("moving to another cluster, which was restored or recovered from the previous one", "cluster_id", id)
 	} else if p.learnsNodes {
 		p.Go(p.followTopology)
 	}

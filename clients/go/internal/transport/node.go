@@ -151,21 +151,18 @@ func (n *node) invoke(ctx context.Context, to *cluster, method string, request, 
 }
 
 // identify asks the node for the id of its cluster.
-func (n *node) identify() (string, *Error) {
+func (n *node) identify() (*v1.IdentifyResponse, *Error) {
 	ctx, cancel := context.WithTimeout(n.pool.ctx, connectTimeout)
 	defer cancel()
 	var response v1.IdentifyResponse
 	if _, err := n.invoke(ctx, nil, v1.Cluster_Identify_FullMethodName, &v1.IdentifyRequest{}, &response); err != nil {
-		return "", err.withoutEffect()
+		return nil, err.withoutEffect()
 	}
 	n.pool.config.Credential.noteUser(response.User)
 	if response.ClusterId == "" {
-		return "", &Error{Reason: Unavailable, Message: n.address + ": the node has no cluster yet", isResponse: true}
+		return nil, &Error{Reason: Unavailable, Message: n.address + ": the node has no cluster yet", isResponse: true}
 	}
-	if own := n.pool.cluster.Load(); own != nil && own.id == response.ClusterId {
-		own.recordResponse()
-	}
-	return response.ClusterId, nil
+	return &response, nil
 }
 
 // shouldTry reports whether the node is healthy. If not, it starts a check when one is due.
@@ -187,7 +184,8 @@ func (n *node) check() {
 		return
 	}
 	n.pool.Go(func() {
-		id, _ := n.identify()
+		identity, _ := n.identify()
+		id := identity.GetClusterId()
 		own := n.pool.cluster.Load()
 		n.setHealthy(own != nil && own.id == id)
 		n.mu.Lock()

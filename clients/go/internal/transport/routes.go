@@ -17,8 +17,6 @@ type cluster struct {
 	id string
 	// isLeft is closed when the client moves to another cluster.
 	isLeft chan struct{}
-	// hasResponded says whether the cluster has responded since the discovery last saw another one in its place.
-	hasResponded atomic.Bool
 	// epoch is that of the last topology.
 	epoch atomic.Uint64
 
@@ -38,13 +36,6 @@ func newCluster(id string) *cluster {
 	c := &cluster{id: id, isLeft: make(chan struct{})}
 	c.partitions.Store(&[]*partition{})
 	return c
-}
-
-func (c *cluster) recordResponse() {
-	// Each call does this, and a load costs less than a store that all processors share.
-	if !c.hasResponded.Load() {
-		c.hasResponded.Store(true)
-	}
 }
 
 // partitionOf returns nil if the partition is unknown.

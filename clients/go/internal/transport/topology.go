@@ -86,7 +86,6 @@ func (p *Pool) receiveTopology(stream *Stream, own *cluster, timeout time.Durati
 	if ok, _ := stream.Receive(&topology, timeout); !ok || topology.ClusterId != own.id || p.cluster.Load() != own {
 		return false
 	}
-	own.recordResponse()
 	if topology.Epoch < own.epoch.Load() {
 		return true
 	}

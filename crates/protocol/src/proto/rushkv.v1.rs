@@ -1957,6 +1957,9 @@ pub struct IdentifyResponse {
     /// Whether the node has a cluster secret.
     #[prost(bool, tag = "6")]
     pub has_secret: bool,
+    /// The ids of the clusters that this one was restored or recovered from. Only their clients may move to it.
+    #[prost(string, repeated, tag = "7")]
+    pub ancestors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OverviewRequest {}
@@ -2639,8 +2642,9 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("rushkv.v1.Cluster", "WatchTopology"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Adds the node of a single-node cluster that has never accepted a write. Responds once the decision is durable. The
-        /// node then joins in the background. If it is a member that is leaving, it stays. Repeating the call has no effect.
+        /// Adds a node that has no cluster, or one of its own that has never accepted a write. Responds once the decision is
+        /// durable. The node then joins in the background. If it is a member that is leaving, it stays. Repeating the call has
+        /// no effect.
         pub async fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
@@ -2743,8 +2747,9 @@ pub mod cluster_server {
             tonic::Response<Self::WatchTopologyStream>,
             tonic::Status,
         >;
-        /// Adds the node of a single-node cluster that has never accepted a write. Responds once the decision is durable. The
-        /// node then joins in the background. If it is a member that is leaving, it stays. Repeating the call has no effect.
+        /// Adds a node that has no cluster, or one of its own that has never accepted a write. Responds once the decision is
+        /// durable. The node then joins in the background. If it is a member that is leaving, it stays. Repeating the call has
+        /// no effect.
         async fn join(
             &self,
             request: tonic::Request<super::JoinRequest>,
@@ -3605,6 +3610,16 @@ pub mod transport_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InitRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InitResponse {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// False if the node was a member before the call, or has joined a cluster during it.
+    #[prost(bool, tag = "2")]
+    pub changed: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CheckConsistencyRequest {
     /// The partitions to compare. If empty, all partitions are compared.
@@ -4021,6 +4036,29 @@ pub mod maintenance_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        /// Creates a cluster of the called node and its peers, which must all run and be empty. Responds once it exists. If they
+        /// are not ready before the deadline, it fails with CLUSTER_REFUSED. On a member of a cluster, it has no effect.
+        pub async fn init(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InitRequest>,
+        ) -> std::result::Result<tonic::Response<super::InitResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Maintenance/Init",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Maintenance", "Init"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Compares the replicas of partitions, each at a single log index. A replica that differs from the majority is
         /// replaced, just as it is after an automatic check.
         pub async fn check_consistency(
@@ -4307,6 +4345,12 @@ pub mod maintenance_server {
     /// Generated trait containing gRPC methods that should be implemented for use with MaintenanceServer.
     #[async_trait]
     pub trait Maintenance: std::marker::Send + std::marker::Sync + 'static {
+        /// Creates a cluster of the called node and its peers, which must all run and be empty. Responds once it exists. If they
+        /// are not ready before the deadline, it fails with CLUSTER_REFUSED. On a member of a cluster, it has no effect.
+        async fn init(
+            &self,
+            request: tonic::Request<super::InitRequest>,
+        ) -> std::result::Result<tonic::Response<super::InitResponse>, tonic::Status>;
         /// Compares the replicas of partitions, each at a single log index. A replica that differs from the majority is
         /// replaced, just as it is after an automatic check.
         async fn check_consistency(
@@ -4461,6 +4505,49 @@ pub mod maintenance_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
+                "/rushkv.v1.Maintenance/Init" => {
+                    #[allow(non_camel_case_types)]
+                    struct InitSvc<T: Maintenance>(pub Arc<T>);
+                    impl<T: Maintenance> tonic::server::UnaryService<super::InitRequest>
+                    for InitSvc<T> {
+                        type Response = super::InitResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::InitRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Maintenance>::init(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = InitSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/rushkv.v1.Maintenance/CheckConsistency" => {
                     #[allow(non_camel_case_types)]
                     struct CheckConsistencySvc<T: Maintenance>(pub Arc<T>);
@@ -7920,6 +8007,9 @@ pub struct PeerState {
     /// Shows that the node with this disk id and address has the newest secret of its file. Empty without TLS.
     #[prost(bytes = "bytes", tag = "21")]
     pub secret_proof: ::prost::bytes::Bytes,
+    /// Whether the node asks for a new cluster: Maintenance.Init is running on it, or it needs no such call.
+    #[prost(bool, tag = "22")]
+    pub asks_for_cluster: bool,
 }
 /// A node behind an entry of the setting peers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8244,8 +8334,8 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "Admit"));
             self.inner.unary(req, path, codec).await
         }
-        /// Asks a single-node cluster that has never accepted a write to dissolve and join the caller's cluster. Responds once
-        /// the decision is durable. The node then restarts with an empty data directory.
+        /// Asks a node to join the caller's cluster. It has no cluster, or one of its own that has never accepted a write.
+        /// Responds once the decision is durable. The node then restarts with an empty data directory.
         pub async fn dissolve(
             &mut self,
             request: impl tonic::IntoRequest<super::DissolveRequest>,
@@ -8364,8 +8454,8 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::AdmitRequest>,
         ) -> std::result::Result<tonic::Response<super::AdmitResponse>, tonic::Status>;
-        /// Asks a single-node cluster that has never accepted a write to dissolve and join the caller's cluster. Responds once
-        /// the decision is durable. The node then restarts with an empty data directory.
+        /// Asks a node to join the caller's cluster. It has no cluster, or one of its own that has never accepted a write.
+        /// Responds once the decision is durable. The node then restarts with an empty data directory.
         async fn dissolve(
             &self,
             request: tonic::Request<super::DissolveRequest>,

@@ -25,6 +25,7 @@ static GET_REQUEST: Schema = Schema { name: "GetRequest", fields: &[(1, None), (
 static IDENTIFY_REQUEST: Schema = Schema { name: "IdentifyRequest", fields: &[] };
 static IMPORT_RECORDS_REQUEST: Schema = Schema { name: "ImportRecordsRequest", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, Some(&CHANGE))] };
 static INFO_REQUEST: Schema = Schema { name: "InfoRequest", fields: &[] };
+static INIT_REQUEST: Schema = Schema { name: "InitRequest", fields: &[] };
 static JOIN_REQUEST: Schema = Schema { name: "JoinRequest", fields: &[(1, None)] };
 static KEY_RANGE: Schema = Schema { name: "KeyRange", fields: &[(1, None), (2, None), (3, None), (4, None)] };
 static LEASE_TARGET_REQUEST: Schema = Schema { name: "LeaseTargetRequest", fields: &[(1, None), (4, None), (2, None), (3, None)] };
@@ -90,6 +91,7 @@ fn schema_of<M: 'static>() -> Option<&'static Schema> {
     if TypeId::of::<M>() == TypeId::of::<v1::WatchTopologyRequest>() { return Some(&WATCH_TOPOLOGY_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::JoinRequest>() { return Some(&JOIN_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::LeaveRequest>() { return Some(&LEAVE_REQUEST); }
+    if TypeId::of::<M>() == TypeId::of::<v1::InitRequest>() { return Some(&INIT_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::CheckConsistencyRequest>() { return Some(&CHECK_CONSISTENCY_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ScrubRequest>() { return Some(&SCRUB_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::CompactRequest>() { return Some(&COMPACT_REQUEST); }

@@ -140,6 +140,7 @@ pub const METHODS: &[Method] = {
         row("/rushkv.v1.Maintenance/Compact",          Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Maintenance/ControlMoves",     Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Maintenance/Drain",            Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Maintenance/Init",             Admin,       Write, Small, Calls,     Unary),
         // To plan a join, the node connects to an address that the caller chooses.
         row("/rushkv.v1.Maintenance/ListMoves",        Monitor,     Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Maintenance/PlanChange",       Admin,       Read,  Small, Calls,     Unary),

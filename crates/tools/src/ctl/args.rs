@@ -245,6 +245,12 @@ pub struct Leave {
 
 #[derive(Debug, Clone, PartialEq, Subcommand)]
 pub enum Cluster {
+    /// Create a new cluster of this node and its peers; run it once, on any one of them
+    ///
+    /// An empty disk may be one that is not mounted, so a node waits for this command, unless it advertises a loopback
+    /// address. All its peers must run and be empty. The command waits for them until --timeout, and then refuses.
+    /// On a member of a cluster, it does nothing. Don't run it at each start.
+    Init,
     /// Show nodes, partition health, replication lag and epoch
     Info,
     /// List all problems; exits with 0 if the cluster is healthy, and with 5 otherwise

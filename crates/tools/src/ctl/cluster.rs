@@ -1,10 +1,20 @@
-//! Implements `rushkvctl cluster info`.
+//! Implements `rushkvctl cluster init` and `cluster info`.
 
 use crate::terminal::table;
 use crate::terminal::table::{Column, column};
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
 use rushkv_protocol::proto::v1;
+
+pub(super) async fn init(client: &Client, printer: &mut Printer) -> Outcome {
+    let v1::InitResponse { cluster_id, changed } = client.init_cluster().await?;
+    match printer.format() {
+        Format::Json => printer.json(&serde_json::json!({ "cluster_id": cluster_id, "changed": changed }))?,
+        _ if changed => printer.line(&format!("created cluster {cluster_id}"))?,
+        _ => printer.line(&format!("cluster {cluster_id} exists already; nothing was changed"))?,
+    }
+    Ok(0)
+}
 
 /// Prints the properties of the cluster, followed by its nodes. In plain output, each node is a line that starts with
 /// `node`. In JSON, the nodes are in the field `nodes`.

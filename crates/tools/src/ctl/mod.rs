@@ -74,9 +74,9 @@ fn execute(args: Args, printer: &mut Printer) -> Outcome {
             return terminal::block_on(Box::pin(backup::run(command, &args.common, printer)))?;
         }
         // These commands set up a cluster, so the server may still be starting. Retry until the timeout.
-        Command::Join(_) | Command::Cluster(Cluster::Join(_)) | Command::User(User::Apply { .. }) => {
-            args.common.client_builder()?.build()?
-        }
+        Command::Join(_)
+        | Command::Cluster(Cluster::Init | Cluster::Join(_))
+        | Command::User(User::Apply { .. }) => args.common.client_builder()?.build()?,
         _ => args.common.client()?,
     };
     terminal::block_on(run_command(command, &client, printer))?
@@ -84,6 +84,7 @@ fn execute(args: Args, printer: &mut Printer) -> Outcome {
 
 async fn run_command(command: Command, client: &Client, printer: &mut Printer) -> Outcome {
     match command {
+        Command::Cluster(Cluster::Init) => cluster::init(client, printer).await,
         Command::Cluster(Cluster::Info) => cluster::info(client, printer).await,
         Command::Status => status::show(client, printer).await,
         Command::Cluster(Cluster::Health) => health::health(client, printer).await,

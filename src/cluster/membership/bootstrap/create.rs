@@ -2,6 +2,7 @@
 //! that can never complete can be replaced by another one. [`super::join`] describes the steps.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -33,6 +34,9 @@ impl Membership {
         channels: &mut Channels,
     ) -> Result<()> {
         let lock = self.bootstrap_lock.lock().await;
+        if self.is_leaving() {
+            return Err(refused("this node is joining another cluster"));
+        }
         let mine = self.view.local_member().and_then(|local_member| local_member.bootstrap.clone());
         let (bootstrap, replaces) = match mine {
             Some(mine) if mine.initial_members == members => (mine, replaces),
@@ -49,6 +53,7 @@ impl Membership {
                 crash_point::reached("bootstrap.generated");
                 let before = other.map(|mine| mine.cluster_id).or(replaces);
                 self.prepare_bootstrap(bootstrap.clone()).await?;
+                self.view.is_founder.store(true, Ordering::Relaxed);
                 crash_point::reached("bootstrap.first-prepared");
                 (bootstrap, before)
             }
@@ -154,7 +159,7 @@ impl Membership {
                 return refuse(format!("\"{name}\" has a log from bootstrap {}", mine.cluster_id));
             }
             self.check_never_completed(mine, &bootstrap.initial_members).await?;
-        } else if self.join_intent.is_some() {
+        } else if self.join_intent.is_some() || self.is_leaving() {
             return refuse(format!("\"{name}\" is joining another cluster"));
         } else if !self.options.may_bootstrap {
             return refuse(format!("\"{name}\" has bootstrap = false"));
@@ -163,6 +168,7 @@ impl Membership {
         }
         crash_point::reached("bootstrap.asked-to-prepare");
         self.prepare_bootstrap(bootstrap).await?;
+        self.view.is_founder.store(true, Ordering::Relaxed);
         crash_point::reached("bootstrap.prepared");
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Makes a node a member of a cluster: the node contacts its peers, and then creates a cluster with them or joins
 //! theirs. [`super::plan`] makes the decisions. Every step can be repeated after a crash.
 //!
-//! Several nodes create a cluster as follows:
+//! Once they agree, and one of them [asks for it](super::init), several nodes create a cluster as follows:
 //! 1. The first node, in alphabetical order, persists the bootstrap, and then asks all other nodes to persist it, too
 //!    (`Prepare`). From then on, they accept another bootstrap only if this one can never complete.
 //! 2. When all nodes have persisted the bootstrap, the first node, and only that one, initializes group 0 with its
@@ -10,6 +10,7 @@
 //! 4. Each node that has applied `CreateCluster` writes its identity and deletes the bootstrap.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -112,6 +113,7 @@ impl Membership {
             settings: Some(self.settings()),
             seen: self.seen.borrow().clone(),
             never_bootstraps: !self.options.may_bootstrap,
+            asks_for_cluster: self.asks_for_cluster(),
             bootstraps_alone: self.options.bootstraps_alone(),
             protocol_min: PROTOCOL_MIN,
             protocol_max: PROTOCOL_MAX,
@@ -160,7 +162,14 @@ impl Membership {
             Some(join_intent) => decide_after_dissolution(join_intent, &self.peer_state(), &responses),
             None => decide(&self.peer_state(), &responses),
         };
+        self.view.awaits_init.store(step == BootstrapStep::AwaitInit, Ordering::Relaxed);
         match step {
+            BootstrapStep::AwaitInit => self.set_waiting_for(format!(
+                "rushkvctl cluster init, which creates a new cluster, or for rushkvctl cluster join {} on a member of an \
+                 existing one; {} is empty, so if this node has had data, stop it, and mount its disk",
+                self.options.advertise_addr,
+                self.data_dir.path().display()
+            )),
             BootstrapStep::Wait(what) => self.set_waiting_for(what),
             BootstrapStep::Refuse(why) => self.supervisor.reject_configuration(why),
             BootstrapStep::Bootstrap { members, replaces } => {
@@ -176,8 +185,8 @@ impl Membership {
 
     /// Sends `Hello` to the peers of a node without a cluster, and records what the next `Hello` tells them.
     async fn contact_peers(&self, channels: &mut Channels) -> Vec<PeerResponse> {
-        let entries =
-            self.join_intent.as_ref().map_or(&self.options.peers, |join_intent| &join_intent.addresses);
+        let invited_by = self.join_intent.as_ref().map(|join_intent| &join_intent.addresses);
+        let entries = invited_by.or(self.expected_by.get()).unwrap_or(&self.options.peers);
         let responses = self.contact(entries, channels).await;
         self.seen.send_replace(responses.iter().map(PeerResponse::seen).collect());
         if responses.iter().all(|one| one.peer_state.is_some()) {
@@ -353,6 +362,10 @@ impl Membership {
 
     /// Requests admission from a member of a cluster, and joins that cluster.
     async fn request_admission(self: &Arc<Membership>, address: &str, channels: &mut Channels) -> Result<()> {
+        let _lock = self.bootstrap_lock.lock().await;
+        if self.is_leaving() {
+            return Ok(());
+        }
         let channel = self.channel(channels, address);
         let request = v1::AdmitRequest { node: Some(self.own_member()), settings: Some(self.settings()) };
         let answer =

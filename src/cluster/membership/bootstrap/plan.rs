@@ -24,6 +24,8 @@ const LIST_EACH_NODE: &str = "to create a cluster, list the address of each of i
 pub(crate) enum BootstrapStep {
     /// The node has to wait. The text says what it is waiting for.
     Wait(String),
+    /// The nodes could create a cluster, but none of them asks for one.
+    AwaitInit,
     /// The node can't continue until an operator fixes the problem. The text says what is wrong, and how to fix it.
     Refuse(String),
     /// All nodes agree, and this node creates the cluster.
@@ -165,7 +167,7 @@ pub(in crate::cluster::membership) fn decide(
             ));
         }
     }
-    if responses.is_empty() {
+    if responses.is_empty() && me.never_bootstraps {
         return BootstrapStep::Wait(
             "a cluster to join: list one of its members in peers, or set bootstrap = true".into(),
         );
@@ -182,8 +184,12 @@ pub(in crate::cluster::membership) fn decide(
              {LIST_EACH_NODE}"
         ));
     }
+    // A bootstrap that this node has persisted was asked for.
+    let is_wanted =
+        !me.prepared_id.is_empty() || [me].into_iter().chain(peer_states()).any(|one| one.asks_for_cluster);
     if !silent.is_empty() {
-        return BootstrapStep::Wait(format!("{} to respond", silent.join(", ")));
+        let then = if is_wanted { "" } else { "; a new cluster then needs rushkvctl cluster init" };
+        return BootstrapStep::Wait(format!("{} to respond{then}", silent.join(", ")));
     }
     // An entry may lead to more nodes later, or to another node with each connection.
     let is_foreign = |one: &&PeerResponse| !is_own_address(&one.entry, &my.address);
@@ -243,6 +249,9 @@ pub(in crate::cluster::membership) fn decide(
             ),
             false => format!("\"{name}\" to see {} (its peers must contain it)", missing.join(", ")),
         });
+    }
+    if !is_wanted {
+        return BootstrapStep::AwaitInit;
     }
     let mut members = nodes;
     members.sort_by(|a, b| a.name.cmp(&b.name));

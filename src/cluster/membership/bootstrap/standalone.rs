@@ -69,6 +69,9 @@ impl Membership {
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if the cluster can't be dissolved. In that case, nothing has changed.
     pub(crate) async fn dissolve(&self, request: v1::DissolveRequest, deadline: Deadline) -> Result<()> {
+        if self.accept_invitation(&request).await? {
+            return Ok(());
+        }
         // A fenced node may join the cluster that it was mistaken for.
         let cluster = self.view.require_cluster()?;
         let refuse = |why: String| Err(Error::new(Reason::ClusterRefused, why));
@@ -107,6 +110,34 @@ impl Membership {
                 ),
             )),
         }
+    }
+
+    /// Lets a node without a cluster skip to step 4. Returns false if it has one, or has begun to create or join one.
+    async fn accept_invitation(&self, request: &v1::DissolveRequest) -> Result<bool> {
+        let _lock = self.bootstrap_lock.lock().await;
+        if self.view.local_member().is_some() || self.join_intent.is_some() {
+            return Ok(false);
+        }
+        let intent = v1::JoinIntent {
+            cluster_id: request.cluster_id.clone(),
+            addresses: request.addresses.clone(),
+            left_disk_id: self.data_dir.disk_id().to_string(),
+            keeps_data: false,
+        };
+        // Without an await, so that a caller that gives up can't release the lock while the file may still appear.
+        if let Err(why) = JOINING.write(self.data_dir.path(), &intent) {
+            // If the file exists, the next start empties the data directory, so this process must not create a cluster.
+            self.supervisor
+                .fail(format!("it is unknown whether this node has accepted an invitation: {why}"));
+            return Err(refused(why));
+        }
+        self.dissolution.send_replace(Dissolution::Decided);
+        Ok(true)
+    }
+
+    /// Returns whether the process is about to restart in order to join another cluster.
+    pub(super) fn is_leaving(&self) -> bool {
+        *self.dissolution.borrow() == Dissolution::Decided
     }
 
     /// Resolves when the process has to restart in order to join another cluster.

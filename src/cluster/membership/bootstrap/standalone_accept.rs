@@ -1,4 +1,4 @@
-//! Adds a node that still has its own single-node cluster to this cluster. `rushkvctl cluster join` and the original
+//! Adds a node that waits for a cluster, or that still has its own. `rushkvctl cluster join` and the original
 //! RushKV's `Join` call use this module. The other node does most of the work (see [`super::standalone`]). This module
 //! decides whether the node may join, and waits until it has.
 
@@ -35,10 +35,9 @@ enum DissolveStep {
     Member(String),
     /// The node has no cluster, and is asking this one for admission.
     Joining,
-    /// The node with this name has no cluster yet, and is contacting its own `peers`, which may be members of this
-    /// cluster.
+    /// The node with this name has no cluster yet, but is creating one, or has found this one through its `peers`.
     NoCluster(String),
-    /// The node has to dissolve its cluster.
+    /// The node has to be asked to join, and to dissolve its cluster if it has one.
     Dissolve,
 }
 
@@ -107,7 +106,7 @@ fn decide(state: &meta::State, invitation: Invitation<'_>, node: &v1::PeerState)
     if !node.joining_id.is_empty() {
         return refuse(format!("\"{}\" is joining another cluster, {}", info.name, node.joining_id));
     }
-    if node.cluster_id.is_empty() {
+    if node.cluster_id.is_empty() && (has_found_us || node.has_log || !node.prepared_id.is_empty()) {
         return Ok(DissolveStep::NoCluster(info.name));
     }
     if node.members.len() > 1 {
@@ -137,7 +136,7 @@ fn decide(state: &meta::State, invitation: Invitation<'_>, node: &v1::PeerState)
 
 fn no_cluster(node: &str) -> Error {
     let message = format!(
-        "\"{node}\" has no cluster yet and is waiting for its peers: add a member of this cluster to its peers"
+        "\"{node}\" is already creating a cluster, or asking this one for admission: its log says what it waits for"
     );
     Error::new(Reason::ClusterRefused, message)
 }
@@ -387,7 +386,7 @@ mod tests {
         let replace = Invitation { replaces: Some("b"), ..invite("b:8080", None) };
         assert_eq!(decide(&cluster(), replace, &node), Ok(DissolveStep::Dissolve));
         node.cluster_id.clear();
-        assert_eq!(decide(&cluster(), replace, &node), Ok(DissolveStep::NoCluster("b".into())));
+        assert_eq!(decide(&cluster(), replace, &node), Ok(DissolveStep::Dissolve));
         node.seen = vec![v1::SeenPeer { entry: "a:8080".into(), node: "disk-a".into() }];
         assert_eq!(decide(&cluster(), replace, &node), Ok(DissolveStep::Joining));
         let error = decide(&cluster(), invite("b:8080", None), &node).unwrap_err();
@@ -395,12 +394,20 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_a_cluster_is_not_asked_to_dissolve() {
-        let looking = v1::PeerState { cluster_id: String::new(), ..alone("x") };
-        assert_eq!(
-            decide(&cluster(), invite("x:1", None), &looking),
-            Ok(DissolveStep::NoCluster("x".into()))
-        );
+    fn a_node_without_a_cluster_is_invited_unless_it_is_on_its_way_to_one() {
+        let waiting = v1::PeerState { cluster_id: String::new(), members: Vec::new(), ..alone("x") };
+        assert_eq!(decide(&cluster(), invite("x:1", None), &waiting), Ok(DissolveStep::Dissolve));
+        let seen = vec![v1::SeenPeer { entry: "a:8080".into(), node: "disk-a".into() }];
+        for busy in [
+            v1::PeerState { seen, ..waiting.clone() },
+            v1::PeerState { has_log: true, ..waiting.clone() },
+            v1::PeerState { prepared_id: "p".into(), ..waiting },
+        ] {
+            assert_eq!(
+                decide(&cluster(), invite("x:1", None), &busy),
+                Ok(DissolveStep::NoCluster("x".into()))
+            );
+        }
     }
 
     #[test]

@@ -24,6 +24,7 @@ fn peer_state(name: &str, seen: &[&str]) -> v1::PeerState {
         members: vec![v1::Member::default()],
         protocol_min: 1,
         protocol_max: 1,
+        asks_for_cluster: true,
         ..v1::PeerState::default()
     }
 }
@@ -127,7 +128,8 @@ fn a_node_whose_only_peer_is_itself_bootstraps_alone() {
     // A peer that does not respond may be another node.
     let silent = silent("b:8080");
     assert!(wait(decide(&me, &[itself, silent])).contains("b:8080"));
-    assert!(wait(decide(&me, &[])).contains("list one of its members in peers"));
+    let forbidden = v1::PeerState { never_bootstraps: true, ..me };
+    assert!(wait(decide(&forbidden, &[])).contains("list one of its members in peers"));
 }
 
 #[test]
@@ -186,6 +188,22 @@ fn localhost_is_no_shared_name() {
     b.seen.push(leads_to("localhost:8080", "b"));
     let itself = PeerResponse { entry: "localhost:8080".into(), ..response(me.clone()) };
     assert!(matches!(decide(&me, &[itself, response(b)]), BootstrapStep::Bootstrap { .. }));
+}
+
+#[test]
+fn a_new_cluster_needs_one_node_that_asks_for_it() {
+    let quiet = |name, seen| v1::PeerState { asks_for_cluster: false, ..peer_state(name, seen) };
+    let (a, b) = (quiet("a", &["a", "b"]), quiet("b", &["a", "b"]));
+    assert_eq!(decide(&a, &[response(b.clone())]), BootstrapStep::AwaitInit);
+    assert_eq!(decide(&b, &[response(a.clone())]), BootstrapStep::AwaitInit);
+    assert_eq!(decide(&quiet("a", &[]), &[]), BootstrapStep::AwaitInit);
+    let is_created = |step| matches!(step, BootstrapStep::Bootstrap { .. });
+    assert!(is_created(decide(&peer_state("a", &[]), &[])));
+    assert!(is_created(decide(&a, &[response(peer_state("b", &["a", "b"]))])));
+    // Only the first node knows that its bootstrap has never completed.
+    let prepared = |node: &v1::PeerState| v1::PeerState { prepared_id: "p".into(), ..node.clone() };
+    assert!(is_created(decide(&prepared(&a), &[response(b.clone())])));
+    assert_eq!(decide(&a, &[response(prepared(&b))]), BootstrapStep::AwaitInit);
 }
 
 #[test]
