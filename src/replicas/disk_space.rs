@@ -12,6 +12,7 @@
 //! Free space is checked once a second, and after every [`CHECK_BYTES`] of accepted writes, because a fast disk can
 //! write more than the reserve in a second.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,6 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::problem::{Problem, kinds};
+use crate::disk::Unnamed;
 use crate::error::{Error, Reason, Result};
 use crate::kv::Write;
 use crate::limits::VALUE_BYTES_MAX;
@@ -39,6 +41,11 @@ pub trait Volume: std::fmt::Debug + Send + Sync {
     fn path(&self) -> &Path;
     fn free_bytes(&self) -> Result<u64, String>;
     fn total_bytes(&self) -> Result<u64, String>;
+
+    /// The default implementation is for simulated disks.
+    fn create_unnamed(&self) -> io::Result<Unnamed> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 impl Volume for DataDir {
@@ -52,6 +59,10 @@ impl Volume for DataDir {
 
     fn total_bytes(&self) -> Result<u64, String> {
         storage::total_bytes(self.path()).map_err(|error| error.to_string())
+    }
+
+    fn create_unnamed(&self) -> io::Result<Unnamed> {
+        Unnamed::create(self.path())
     }
 }
 
@@ -120,6 +131,10 @@ impl Disk {
 
     pub(crate) fn total_bytes(&self) -> u64 {
         self.total_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn create_unnamed(&self) -> io::Result<Unnamed> {
+        self.data_dir.create_unnamed()
     }
 
     pub(crate) fn is_low(&self) -> bool {
@@ -251,7 +266,7 @@ impl Disk {
         ))
     }
 
-    fn count(&self, bytes: u64) {
+    pub(super) fn count(&self, bytes: u64) {
         if self.accepted_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= CHECK_BYTES {
             self.refresh();
         }

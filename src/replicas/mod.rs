@@ -22,6 +22,7 @@ pub mod requests;
 mod saved_feed;
 mod scan;
 pub mod scrub_requests;
+mod snapshot_file;
 pub mod snapshots;
 mod state;
 mod txn;
@@ -168,7 +169,7 @@ pub struct Replicas {
     pub(crate) lineage: Arc<Lineage>,
     raft_metrics: raft::Metrics,
     carrier: Arc<dyn Carrier>,
-    pub(crate) disk: Disk,
+    pub(crate) disk: Arc<Disk>,
     full_quotas: RwLock<Arc<kv::FullQuotas>>,
     open: RwLock<BTreeMap<PartitionId, Replica>>,
     pub work: Arc<WorkBudget>,
@@ -191,6 +192,7 @@ impl Replicas {
         foundation: Foundation,
     ) -> Arc<Replicas> {
         let Foundation { wal, store, lineage, metrics, carrier } = foundation;
+        let disk = Arc::new(disk);
         Arc::new(Replicas {
             view,
             supervisor,
@@ -198,7 +200,7 @@ impl Replicas {
             readers: raft::Readers::default(),
             wants_checkpoint: AtomicBool::new(false),
             slow_pages: old_values::SlowPages::default(),
-            snapshots: snapshots::Snapshots::new(memory.snapshot_bytes),
+            snapshots: snapshots::Snapshots::new(memory.snapshot_bytes, disk.clone()),
             feed_memory: kv::feed::FeedMemory::new(memory.feed_bytes),
             memory,
             wal,

@@ -8,13 +8,15 @@ use parking_lot::Mutex;
 use rushkv_protocol::keys::quoted;
 use tokio::time::Instant;
 
+use super::disk_space::Disk;
+use super::snapshot_file::{SnapshotFile, Space};
 use super::{LocalReplica, Replica, Replicas, costs};
 use crate::budget::Call;
 use crate::budget::work::Kind;
 use crate::error::{Error, Reason, Result, invalid};
 use crate::fair_limit::{FairLimit, Holder, Reservation};
 use crate::kv::Record;
-use crate::kv::txn::snapshot::{Ending, Pin, Scope};
+use crate::kv::txn::snapshot::{Ending, Pin, Room, Scope};
 use crate::limits::{MESSAGE_BYTES_MAX, SNAPSHOT_IDLE_MAX, SNAPSHOTS_MAX};
 use crate::raft::{Keyspace, KeyspaceId};
 use crate::request::{KeepSnapshot, SnapshotId};
@@ -29,7 +31,7 @@ pub(crate) fn expired(why: &str) -> Error {
 fn unknown() -> Error {
     let seconds = SNAPSHOT_IDLE_MAX.as_secs();
     expired(&format!(
-        "it was closed, was not read for {seconds} s, belongs to another user, or a node has restarted"
+        "it was closed, was not read for {seconds} s, belongs to another user, or a node has restarted or has a full disk"
     ))
 }
 
@@ -39,12 +41,14 @@ pub(crate) struct Snapshots {
     open: Mutex<BTreeMap<(Holder, u64), Snapshot>>,
     slots: Arc<FairLimit>,
     memory: Arc<FairLimit>,
+    space: Arc<Space>,
 }
 
 #[derive(Debug)]
 struct Snapshot {
     scope: Scope,
     pins: BTreeMap<PartitionId, Pinned>,
+    file: Arc<SnapshotFile>,
     /// All nodes that have a part of it. Not set until a pass has succeeded.
     nodes: Option<Arc<[NodeId]>>,
     used_at: Instant,
@@ -70,37 +74,39 @@ pub(super) struct OpenPin {
 }
 
 impl Snapshots {
-    /// All scopes and old records together may have `bytes`.
-    pub(super) fn new(bytes: usize) -> Snapshots {
+    /// All scopes and old records together may have `bytes` of memory.
+    pub(super) fn new(bytes: usize, disk: Arc<Disk>) -> Snapshots {
         Snapshots {
             open: Mutex::default(),
             slots: FairLimit::new(SNAPSHOTS_MAX),
             memory: FairLimit::new(bytes),
+            space: Space::new(disk),
         }
-    }
-
-    pub(super) fn memory(&self) -> Arc<FairLimit> {
-        self.memory.clone()
     }
 
     pub fn count(&self) -> usize {
         self.open.lock().len()
     }
 
-    /// Ends the snapshots whose clients have gone.
+    /// Ends the snapshots whose clients have gone, and those whose files are on a full disk.
     pub fn close_idle(&self) {
         let is_idle = |snapshot: &Snapshot| snapshot.used_at.elapsed() >= SNAPSHOT_IDLE_MAX;
-        let idle: Vec<_> = self.open.lock().extract_if(.., |_, snapshot| is_idle(snapshot)).collect();
+        let must_end = |_: &_, snapshot: &mut Snapshot| is_idle(snapshot) || snapshot.file.blocks_puts();
+        let ended: Vec<_> = self.open.lock().extract_if(.., must_end).collect();
         // Freeing many records takes a while, so it happens without the lock.
-        drop(idle);
+        drop(ended);
     }
 
-    /// Reserves room for a snapshot, unless it has some. Returns the copy of its scope that all its pins share.
-    pub(super) fn begin(&self, user: Holder, number: u64, scope: &Scope) -> Result<Scope> {
+    /// Reserves room for a snapshot, unless it has some. Returns what all its pins share.
+    pub(super) fn begin(&self, user: Holder, number: u64, scope: &Scope) -> Result<(Scope, Room)> {
         self.close_idle();
+        let shared = |snapshot: &Snapshot| {
+            let room = Room { memory: self.memory.clone(), user, overflow: snapshot.file.clone() };
+            (snapshot.scope.clone(), room)
+        };
         let mut open = self.open.lock();
         if let Some(snapshot) = open.get(&(user, number)) {
-            return Ok(snapshot.scope.clone());
+            return Ok(shared(snapshot));
         }
         let full = || Error::new(Reason::Overloaded, "too many snapshots are open; close some");
         let snapshot = Snapshot {
@@ -108,10 +114,11 @@ impl Snapshots {
             _memory: self.memory.reserve(user, scope.bytes()).ok_or_else(full)?,
             scope: scope.detached(),
             pins: BTreeMap::new(),
+            file: Arc::new(SnapshotFile::new(self.space.clone())),
             nodes: None,
             used_at: Instant::now(),
         };
-        Ok(open.entry((user, number)).or_insert(snapshot).scope.clone())
+        Ok(shared(open.entry((user, number)).or_insert(snapshot)))
     }
 
     /// Adds the pin of a pass. It replaces that of an earlier pass.
@@ -173,6 +180,7 @@ impl Replicas {
         match pin.ending() {
             None if is_in_service && replica.is_intact() => Ok(()),
             None | Some(Ending::Replaced) => Err(replaced(*partition)),
+            Some(Ending::Unreadable) => Err(expired("a node can't read its temporary file; check the disks")),
             Some(Ending::Memory) => Err(expired(
                 "too many of its records have been overwritten; read it sooner, choose fewer keys, or raise the setting memory",
             )),
@@ -245,17 +253,31 @@ fn read_keys(
 mod tests {
     use super::*;
     use crate::kv::Keys;
+    use crate::replicas::snapshot_file::tests::small_disk;
 
     #[test]
     fn a_scope_is_copied_and_counted_once() {
         let request = Bytes::from(vec![1; 1000]);
         let scope = Scope::new(vec![Keys { start: request.slice(..500), end: Bytes::new() }]);
-        let snapshots = Snapshots::new(2 * scope.bytes());
-        let first = snapshots.begin(Some(1), 1, &scope).unwrap();
-        let again = snapshots.begin(Some(1), 1, &scope.detached()).unwrap();
+        let snapshots = Snapshots::new(2 * scope.bytes(), small_disk().1);
+        let (first, _) = snapshots.begin(Some(1), 1, &scope).unwrap();
+        let (again, _) = snapshots.begin(Some(1), 1, &scope.detached()).unwrap();
         assert!(std::ptr::eq(first.ranges(), again.ranges()));
         assert_eq!(snapshots.begin(Some(1), 2, &scope).unwrap_err().reason, Reason::Overloaded);
         drop(scope);
         assert!(request.is_unique());
+    }
+
+    #[test]
+    fn a_full_disk_ends_only_the_snapshots_that_have_files() {
+        let (volume, disk) = small_disk();
+        let snapshots = Snapshots::new(1 << 20, disk.clone());
+        let [(_, room), _] =
+            [1, 2].map(|number| snapshots.begin(None, number, &Scope::everything()).unwrap());
+        room.overflow.append(&vec![0; 1 << 20]).unwrap();
+        volume.free_bytes.store(0, std::sync::atomic::Ordering::Relaxed);
+        disk.refresh();
+        snapshots.close_idle();
+        assert_eq!(Vec::from_iter(snapshots.open.lock().keys().copied()), [(None, 2)]);
     }
 }

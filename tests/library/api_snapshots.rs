@@ -83,20 +83,46 @@ async fn a_snapshot_refuses_other_keys_and_ends_when_it_is_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_ends_when_its_old_records_fill_the_memory_of_its_user() {
+async fn old_values_may_exceed_the_memory_for_snapshots() {
     let (_dir, node, client) = start(Kind::Fjall).await;
-    client.put("large/0", vec![7; VALUE_BYTES_MAX]).await.unwrap();
+    let large = Bytes::from(vec![7; VALUE_BYTES_MAX]);
+    client.put("k/large", large.clone()).await.unwrap();
+    client.put("k/small", "old").await.unwrap();
+    // Each of them keeps a copy.
+    let mut snapshots = Vec::new();
+    for _ in 0..40 {
+        snapshots.push(client.snapshot([Keys::prefix("k/")]).await.unwrap());
+    }
+    client.put("k/large", "new").await.unwrap();
+    client.delete("k/small").await.unwrap();
+    for snapshot in &snapshots {
+        assert_eq!(snapshot.get("k/small").await.unwrap().unwrap().value, "old");
+    }
+    let expected = [("k/large".into(), large), ("k/small".into(), "old".into())];
+    assert!(scan(&snapshots[39], ScanOptions::prefix("k/")).await == expected);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_ends_when_its_changed_keys_fill_the_memory_of_its_user() {
+    let (_dir, node, client) = start(Kind::Fjall).await;
     client.put("small", "old").await.unwrap();
     let small = client.snapshot([Keys::one("small")]).await.unwrap();
-    // Each of them keeps a copy.
     let mut large = Vec::new();
     for _ in 0..40 {
-        large.push(client.snapshot([Keys::prefix("large/")]).await.unwrap());
+        large.push(client.snapshot([Keys::prefix("long/")]).await.unwrap());
     }
     client.put("small", "new").await.unwrap();
-    client.put("large/0", "new").await.unwrap();
-    assert_eq!(large[0].get("large/0").await.unwrap().unwrap().value.len(), VALUE_BYTES_MAX);
-    let error = large[39].scan(ScanOptions::prefix("large/")).try_next().await.unwrap_err();
+    let writes = Vec::from_iter((0..200).map(|number| Write::put(format!("long/{number:04000}"), "")));
+    assert!(client.batch_write(&writes).await.unwrap().iter().all(Result::is_ok));
+    let mut errors = Vec::new();
+    for snapshot in &large {
+        match snapshot.scan(ScanOptions::prefix("long/")).try_next().await {
+            Ok(record) => assert_eq!(record, None),
+            Err(error) => errors.push(error),
+        }
+    }
+    let error = &errors[0];
     assert!(error.reason == Reason::SnapshotExpired && error.message.contains("overwritten"), "{error}");
     assert_eq!(small.get("small").await.unwrap().unwrap().value, "old");
     node.stop().await;

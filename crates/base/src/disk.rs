@@ -47,6 +47,32 @@ impl InPlace {
     }
 }
 
+/// A file without a name. Its space is freed when it is dropped, or when the process ends.
+#[derive(Debug)]
+pub struct Unnamed(File);
+
+impl Unnamed {
+    /// Creates a file in a directory that belongs to this process.
+    pub fn create(dir: &Path) -> io::Result<Unnamed> {
+        // All files start with the same name, so that the next one removes what a crash has left.
+        static NAME: parking_lot::Mutex<&str> = parking_lot::Mutex::new("unnamed.tmp");
+        let name = NAME.lock();
+        let path = dir.join(*name);
+        let file =
+            File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(&path)?;
+        fs::remove_file(&path).map(|()| Unnamed(file))
+    }
+
+    pub fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write_all_at(bytes, offset)
+    }
+
+    pub fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; length];
+        self.0.read_exact_at(&mut bytes, offset).map(|()| bytes)
+    }
+}
+
 /// The operating system's file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Disk;

@@ -52,10 +52,8 @@ impl Participant<'_> {
             Reading::Pin(number) => {
                 let pending = replica.pending.clone();
                 let user = call.user.client();
-                let scope = replicas.snapshots.begin(user, *number, &open.scope)?;
-                let memory = replicas.snapshots.memory();
-                let add_pin =
-                    move |standing: &Standing| pending.pins.add(scope, standing.clone(), memory, user);
+                let (scope, room) = replicas.snapshots.begin(user, *number, &open.scope)?;
+                let add_pin = move |standing: &Standing| pending.pins.add(scope, standing.clone(), room);
                 let (sight, pin) = self.look(&replica, &open, add_pin).await?;
                 let pinned = Pinned { pin, replica: Arc::downgrade(&replica), keyspace: keyspace.id() };
                 replicas.snapshots.add(user, *number, partition, pinned);

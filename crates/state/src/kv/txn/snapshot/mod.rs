@@ -34,7 +34,7 @@ use crate::kv::feed::{Detail, Read, Ring, Stop};
 use crate::kv::{Assignment, Assignments, StateError, Totals, Txn};
 pub(super) use holds::delays;
 pub use holds::{HOLD_MAX, Hold, Holds};
-pub use pins::{Ending, Pin, Pins};
+pub use pins::{Ending, Overflow, Pin, Pins, Room};
 pub use scope::Scope;
 
 /// The first step of a pass.

@@ -2,8 +2,11 @@
 //!
 //! A view of the engine would do that, too. But fjall keeps all later writes of the node in memory for it, and all replaced files on
 //! disk. A pin has only the first old record of each key in its scope that changes. A read opens a new view, and lays these over it.
+//!
+//! The keys of the old records are in memory. Most records are in an [`Overflow`], so the size of values does not limit a snapshot.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -15,12 +18,16 @@ use rushkv_raft::KeyspaceView;
 use rushkv_storage::{Order, Pair};
 
 use super::{Scope, Standing};
+use crate::kv::codec::encode_stored;
 use crate::kv::read::{live, record_range, stored_in};
 use crate::kv::{Keys, Record, StateError};
 use crate::placement;
 
-/// The memory that an old record needs besides its key and its value, including its share of the tree.
-const RECORD_BYTES: usize = 192;
+/// The memory that an old record needs besides its key: its share of the tree, whose nodes may be half empty.
+const ENTRY_BYTES: usize = 128;
+
+/// What the allocation of a record in memory needs besides its bytes.
+const ALLOCATION_BYTES: usize = 32;
 
 /// Memory is reserved in pieces of at least this size.
 const PIECE_BYTES: usize = 4 * 1024;
@@ -32,6 +39,24 @@ pub enum Ending {
     Memory,
     /// The replica has got other records, without applying the entries in between.
     Replaced,
+    /// An old record in the [`Overflow`] is unreadable or corrupted. The replica is not affected.
+    Unreadable,
+}
+
+/// A place for old records outside of memory. It need not survive a restart.
+pub trait Overflow: fmt::Debug + Send + Sync {
+    /// Stores bytes, and returns their offset. With `None`, the caller keeps them in memory.
+    fn append(&self, bytes: &[u8]) -> Option<u64>;
+    /// Returns `None` after a failure.
+    fn read(&self, offset: u64, length: usize) -> Option<Bytes>;
+}
+
+/// Where the pins of one snapshot keep their old records.
+#[derive(Debug, Clone)]
+pub struct Room {
+    pub memory: Arc<FairLimit>,
+    pub user: Holder,
+    pub overflow: Arc<dyn Overflow>,
 }
 
 /// The pins of one replica. Each ends when its last owner drops it.
@@ -44,11 +69,11 @@ pub struct Pins {
 
 impl Pins {
     /// Pins a scope. Call this together with [`Standing::of`], before the next entry is applied.
-    pub fn add(&self, scope: Scope, standing: Standing, memory: Arc<FairLimit>, user: Holder) -> Arc<Pin> {
+    pub fn add(&self, scope: Scope, standing: Standing, room: Room) -> Arc<Pin> {
         let standing = Standing { writers: Vec::new(), ..standing };
         let mut old = OldRecords::default();
-        let old = old.reserve(standing.frozen.bytes(), &memory, user).map(|()| old);
-        let pin = Arc::new(Pin { scope, standing, memory, user, old: Mutex::new(old) });
+        let old = old.reserve(standing.frozen.bytes(), &room).map(|()| old);
+        let pin = Arc::new(Pin { scope, standing, room, old: Mutex::new(old) });
         let mut all = self.all.lock();
         all.retain(|pin| pin.strong_count() > 0);
         all.push(Arc::downgrade(&pin));
@@ -77,25 +102,35 @@ impl Pins {
 pub struct Pin {
     scope: Scope,
     standing: Standing,
-    memory: Arc<FairLimit>,
-    user: Holder,
+    room: Room,
     old: Mutex<Result<OldRecords, Ending>>,
+}
+
+/// An old record, encoded as in the engine, and so with a checksum.
+#[derive(Debug, Clone)]
+enum Old {
+    /// The key did not exist.
+    Absent,
+    InMemory(Arc<[u8]>),
+    InOverflow {
+        offset: u64,
+        length: u32,
+    },
 }
 
 #[derive(Debug, Default)]
 struct OldRecords {
-    /// `None` stands for a key that did not exist.
-    records: BTreeMap<Bytes, Option<Record>>,
+    records: BTreeMap<Box<[u8]>, Old>,
     reservations: Vec<Reservation>,
     /// How much of the reservations is unused.
     free_bytes: usize,
 }
 
 impl OldRecords {
-    fn reserve(&mut self, bytes: usize, memory: &Arc<FairLimit>, user: Holder) -> Result<(), Ending> {
+    fn reserve(&mut self, bytes: usize, room: &Room) -> Result<(), Ending> {
         if self.free_bytes < bytes {
             let amount = bytes.max(PIECE_BYTES);
-            self.reservations.push(memory.reserve(user, amount).ok_or(Ending::Memory)?);
+            self.reservations.push(room.memory.reserve(room.user, amount).ok_or(Ending::Memory)?);
             self.free_bytes += amount;
         }
         self.free_bytes -= bytes;
@@ -127,20 +162,42 @@ impl Pin {
         }
         let mut state = self.old.lock();
         let Some(old) = state.as_mut().ok().filter(|old| !old.records.contains_key(key)) else { return };
-        let bytes = RECORD_BYTES + key.len() + record.map_or(0, |record| record.value.len());
-        if let Err(ending) = old.reserve(bytes, &self.memory, self.user) {
-            *state = Err(ending);
-            return;
+        let kept = record.map_or(Old::Absent, |record| self.store(key, record));
+        let record_bytes = match &kept {
+            Old::InMemory(encoded) => ALLOCATION_BYTES + encoded.len(),
+            Old::Absent | Old::InOverflow { .. } => 0,
+        };
+        match old.reserve(ENTRY_BYTES + key.len() + record_bytes, &self.room) {
+            Ok(()) => drop(old.records.insert(key.into(), kept)),
+            Err(ending) => *state = Err(ending),
         }
-        // A slice could keep a whole log entry or block in memory.
-        let copy =
-            |record: &Record| Record { value: Bytes::copy_from_slice(&record.value), ..record.clone() };
-        old.records.insert(Bytes::copy_from_slice(key), record.map(copy));
+    }
+
+    fn store(&self, key: &[u8], record: &Record) -> Old {
+        let encoded = encode_stored(key, 0, Some(record));
+        match self.room.overflow.append(&encoded) {
+            Some(offset) => Old::InOverflow { offset, length: encoded.len() as u32 },
+            None => Old::InMemory(encoded[..].into()),
+        }
+    }
+
+    /// Ends the pin if the record can't be read.
+    fn load(&self, key: &[u8], old: Old) -> Option<Record> {
+        let encoded = match old {
+            Old::Absent => return None,
+            Old::InMemory(encoded) => Some(Bytes::from_owner(encoded)),
+            Old::InOverflow { offset, length } => self.room.overflow.read(offset, length as usize),
+        };
+        let record = live(key, encoded).ok().flatten();
+        if record.is_none() {
+            *self.old.lock() = Err(Ending::Unreadable);
+        }
+        record
     }
 
     pub fn get(&self, view: &KeyspaceView, key: &[u8]) -> Result<Option<Record>, StateError> {
         let old = self.old.lock().as_ref().ok().and_then(|old| old.records.get(key).cloned());
-        let stored = old.map_or_else(|| stored_in(view, key), Ok)?;
+        let stored = old.map_or_else(|| stored_in(view, key), |old| Ok(self.load(key, old)))?;
         Ok(self.as_seen(key, stored))
     }
 
@@ -164,7 +221,8 @@ impl Pin {
                 let decode = |(key, value): Pair| Ok((key.slice(1..), live(&key[1..], Some(value))?));
                 return Some(pair.map_err(StateError::from).and_then(decode));
             }
-            let (key, record) = old.take()?;
+            let (key, kept) = old.take()?;
+            let record = self.load(&key, kept);
             current.next_if(|pair| pair.as_ref().is_ok_and(|(replaced, _)| replaced[1..] == key[..]));
             old = self.next_old(keys, Some(&key), order);
             Some(Ok((key, record)))
@@ -176,7 +234,7 @@ impl Pin {
     }
 
     /// Returns the first old record in a range that follows `last`.
-    fn next_old(&self, keys: &Keys, last: Option<&[u8]>, order: Order) -> Option<(Bytes, Option<Record>)> {
+    fn next_old(&self, keys: &Keys, last: Option<&[u8]>, order: Order) -> Option<(Bytes, Old)> {
         let state = self.old.lock();
         let records = &state.as_ref().ok()?.records;
         let found = match order {
@@ -189,7 +247,9 @@ impl Pin {
                 records.range::<[u8], _>((Bound::Unbounded, high)).next_back()
             }
         };
-        found.filter(|(key, _)| keys.contains(key)).map(|(key, record)| (key.clone(), record.clone()))
+        found
+            .filter(|(key, _)| keys.contains(key))
+            .map(|(key, old)| (Bytes::copy_from_slice(key), old.clone()))
     }
 
     /// Converts a stored record to what a read would have returned at the time of the pin.
