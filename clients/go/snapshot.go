@@ -5,19 +5,25 @@ import (
 	"context"
 	"errors"
 	"iter"
+	"runtime"
 	"time"
 
 	v1 "github.com/rushkv/rushkv/clients/go/rushkvv1"
 )
 
-// Snapshot keeps some keys readable as they were at one instant. Any number of goroutines can use it.
+// snapshotRenewalInterval lets a snapshot survive several failed renewals. A node keeps it for 30 seconds after a read.
+const snapshotRenewalInterval = 5 * time.Second
+
+// Snapshot keeps some keys readable as they were at one instant. Any number of goroutines can use it. It is renewed in the
+// background until you close it, so you can pause between reads.
 //
-// A read never returns newer data. It fails with [ErrSnapshotExpired] if the snapshot was closed or not read for 30 seconds, if
-// too many of its records were overwritten, or if one of its nodes has stopped or lost a replica. It fails with
+// A read never returns newer data. It fails with [ErrSnapshotExpired] if the snapshot was closed or could not be renewed for
+// 30 seconds, if too many of its records were overwritten, or if one of its nodes has stopped or lost a replica. It fails with
 // [ErrInvalidArgument] if the snapshot does not contain the keys.
 type Snapshot struct {
-	client *Client
-	id     string
+	client       *Client
+	id           string
+	stopRenewals context.CancelFunc
 }
 
 // Snapshot opens a snapshot of up to 1024 ranges, at one instant during the call. Close it when you are done.
@@ -39,7 +45,34 @@ func (c *Client) Snapshot(ctx context.Context, ranges ...Keys) (*Snapshot, error
 		if failure := c.pool.Read(ctx, v1.Kv_OpenSnapshot_FullMethodName, request, &response); failure != nil {
 			return nil, publicError(failure)
 		}
-		return &Snapshot{client: c, id: response.Snapshot}, nil
+		return c.newSnapshot(response.Snapshot, ranges[0]), nil
+	})
+}
+
+// newSnapshot renews a snapshot with reads of the first key of one of its ranges.
+func (c *Client) newSnapshot(id string, keys Keys) *Snapshot {
+	ctx, stop := context.WithCancel(context.Background())
+	renewSnapshot(ctx, func() error {
+		ctx, cancel := context.WithTimeout(ctx, c.patience())
+		defer cancel()
+		_, err := c.unobserved.get(ctx, &v1.GetRequest{Key: []byte(cmp.Or(keys.start, "\x00")), Snapshot: id})
+		return err
+	})
+	snapshot := &Snapshot{client: c, id: id, stopRenewals: stop}
+	// A snapshot that nobody closes must not take the memory of its nodes for ever.
+	runtime.AddCleanup(snapshot, func(stop context.CancelFunc) { stop() }, stop)
+	return snapshot
+}
+
+// renewSnapshot calls read regularly, until the context, the snapshot or the client has ended. No goroutine waits in between.
+func renewSnapshot(ctx context.Context, read func() error) {
+	time.AfterFunc(snapshotRenewalInterval, func() {
+		if ctx.Err() != nil {
+			return
+		}
+		if err := read(); !errors.Is(err, ErrSnapshotExpired) && !isFinal(err) {
+			renewSnapshot(ctx, read)
+		}
 	})
 }
 
@@ -80,11 +113,17 @@ func (s *Snapshot) GetMany(ctx context.Context, keys ...string) ([]*Record, erro
 func (s *Snapshot) Scan(ctx context.Context, keys Keys, opts ...RangeOption) iter.Seq2[Record, error] {
 	o, err := collect("Scan", opts)
 	o.snapshot = s.id
-	return s.client.scan(ctx, keys, o, cmp.Or(err, keys.check()))
+	records := s.client.scan(ctx, keys, o, cmp.Or(err, keys.check()))
+	return func(yield func(Record, error) bool) {
+		records(yield)
+		// The loop may have the last reference, without which the renewals stop.
+		runtime.KeepAlive(s)
+	}
 }
 
 // Close ends the snapshot. It waits for at most a second. If the cluster does not respond, the snapshot ends after 30 seconds.
 func (s *Snapshot) Close() {
+	s.stopRenewals()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	// The caller could do nothing about a failure.

@@ -1,16 +1,22 @@
 //! Snapshots: reads of many keys as they were at one instant.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{Stream, TryStreamExt as _};
 use rushkv_protocol::error::{Reason, Result, invalid};
+use rushkv_protocol::limits::SNAPSHOT_IDLE_MAX;
 use rushkv_protocol::proto::v1;
-use tokio::time::Instant;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep};
 
 use crate::call::Kind;
 use crate::{Client, Keys, Record, ScanOptions, Source, batch, kv_client, scan};
+
+/// A snapshot survives several failed renewals.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(SNAPSHOT_IDLE_MAX.as_secs() / 6);
 
 impl Client {
     /// Keeps some keys readable as they are at one instant during this call. [`Keys::default`] stands for all keys.
@@ -36,16 +42,19 @@ impl Client {
     pub async fn snapshot(&self, ranges: impl IntoIterator<Item = Keys>) -> Result<Snapshot> {
         let ranges = ranges.into_iter().map(|keys| keys.check().map(|()| keys.to_range()));
         let request = v1::OpenSnapshotRequest { ranges: ranges.collect::<Result<_>>()? };
-        if request.ranges.is_empty() {
+        let Some(first) = request.ranges.first() else {
             return invalid("the snapshot has no keys; name at least one range");
-        }
+        };
         let send = |channel, request| async move { kv_client(channel).open_snapshot(request).await };
         let call = self.caller().call(Kind::Read, &request, self.deadline(), send);
         let (response, _) = self.traced("snapshot", call).await?;
-        Ok(Snapshot::new(self, response.snapshot, true))
+        let snapshot = Snapshot::new(self, response.snapshot, true);
+        snapshot.0.keep_alive(&first.start);
+        Ok(snapshot)
     }
 
     /// Returns the snapshot with this [id](Snapshot::into_id), which the same user has opened. Dropping it does not close it.
+    /// It is renewed only once a scan has returned a record.
     ///
     /// # Errors
     ///
@@ -87,14 +96,14 @@ impl Client {
     }
 }
 
-/// The result of [`Client::snapshot`]. Dropping its last clone and its last scan closes it in the background.
+/// The result of [`Client::snapshot`]. A task renews it, so you can pause between reads. Dropping its last clone and its last scan closes it in the background.
 ///
 /// # Errors
 ///
 /// Each read can fail with these errors, and never returns newer data instead:
 ///
-/// - [`SnapshotExpired`](Reason::SnapshotExpired): the snapshot was closed or not read for 30 s, too many of its records were
-///   overwritten, or one of its nodes has stopped or lost a replica.
+/// - [`SnapshotExpired`](Reason::SnapshotExpired): the snapshot was closed or could not be renewed for 30 s, too many of its
+///   records were overwritten, or one of its nodes has stopped or lost a replica.
 /// - [`InvalidArgument`](Reason::InvalidArgument): the snapshot does not contain the keys.
 #[derive(Debug, Clone)]
 pub struct Snapshot(Arc<Handle>);
@@ -104,6 +113,21 @@ struct Handle {
     client: Client,
     id: String,
     closes_when_dropped: AtomicBool,
+    renewals: OnceLock<AbortHandle>,
+}
+
+impl Handle {
+    /// Starts the renewals, unless they have started. `start` is that of a range in the snapshot.
+    fn keep_alive(&self, start: &Bytes) {
+        self.renewals.get_or_init(|| {
+            let key = if start.is_empty() { Bytes::from_static(&[0]) } else { start.clone() };
+            tokio::spawn(renew(self.client.clone(), self.id.clone(), key)).abort_handle()
+        });
+    }
+
+    fn stop_renewals(&self) {
+        self.renewals.get().into_iter().for_each(AbortHandle::abort);
+    }
 }
 
 impl Snapshot {
@@ -112,6 +136,7 @@ impl Snapshot {
             client: client.clone(),
             id,
             closes_when_dropped: closes_when_dropped.into(),
+            renewals: OnceLock::new(),
         }))
     }
 
@@ -146,10 +171,10 @@ impl Snapshot {
     /// Streams the records of a range, like [`Client::scan`]. The option `stale` is invalid.
     pub fn scan(&self, options: ScanOptions) -> impl Stream<Item = Result<Record>> + Send + Unpin + 'static {
         let open = self.clone();
+        let start = options.start.clone();
         // The stream keeps the snapshot open.
-        scan::Scan::new(self.0.client.clone(), options, self.0.id.clone()).inspect(move |_| {
-            let _open = &open;
-        })
+        scan::Scan::new(self.0.client.clone(), options, self.0.id.clone())
+            .inspect_ok(move |_| open.0.keep_alive(&start))
     }
 
     /// Ends the snapshot for all its clones, unless it has ended.
@@ -159,10 +184,12 @@ impl Snapshot {
     /// The id is invalid, or no node responds. In that case, the snapshot ends after 30 s.
     pub async fn close(&self) -> Result<()> {
         self.0.closes_when_dropped.store(false, Ordering::Relaxed);
+        self.0.stop_renewals();
         close(&self.0.client, self.0.id.clone()).await
     }
 
     /// Leaves the snapshot open, and returns the id with which another client can [read it](Client::snapshot_with_id).
+    /// Without a clone, it ends after 30 s without a read.
     pub fn into_id(self) -> String {
         self.0.closes_when_dropped.store(false, Ordering::Relaxed);
         self.0.id.clone()
@@ -171,12 +198,24 @@ impl Snapshot {
 
 impl Drop for Handle {
     fn drop(&mut self) {
+        self.stop_renewals();
         if *self.closes_when_dropped.get_mut()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let client = self.client.clone();
             let id = std::mem::take(&mut self.id);
             runtime.spawn(async move { close(&client, id).await });
+        }
+    }
+}
+
+/// Reads a key until the snapshot has ended. Each read renews it on all its nodes.
+async fn renew(client: Client, id: String, key: Bytes) {
+    loop {
+        sleep(RENEWAL_INTERVAL).await;
+        let read = client.get_from(key.clone(), Source::Snapshot(&id)).await;
+        if read.is_err_and(|error| error.reason == Reason::SnapshotExpired) {
+            return;
         }
     }
 }

@@ -5,6 +5,7 @@ mod endpoints;
 mod locks;
 mod pipeline;
 mod repetition;
+mod snapshots;
 mod tls;
 
 use std::sync::atomic::Ordering;

@@ -151,19 +151,19 @@ impl v1::kv_server::Kv for State {
         self.act("txn", |state| state.requests.once(id, known, run)).await
     }
 
-    /// Snapshots are tested with real nodes.
+    /// Reads of this snapshot return the present records. What a snapshot shows is tested with real nodes.
     async fn open_snapshot(
         &self,
         _: Request<v1::OpenSnapshotRequest>,
     ) -> Result<Response<v1::OpenSnapshotResponse>, Status> {
-        self.act("open_snapshot", |_| Err(Status::unimplemented("snapshot"))).await
+        self.act("open_snapshot", |_| Ok(v1::OpenSnapshotResponse { snapshot: "id".into() })).await
     }
 
     async fn close_snapshot(
         &self,
         _: Request<v1::CloseSnapshotRequest>,
     ) -> Result<Response<v1::CloseSnapshotResponse>, Status> {
-        self.act("close_snapshot", |_| Err(Status::unimplemented("snapshot"))).await
+        self.act("close_snapshot", |_| Ok(v1::CloseSnapshotResponse {})).await
     }
 
     type WatchStream = stream::Empty<Result<v1::WatchResponse, Status>>;

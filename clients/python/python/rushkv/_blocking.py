@@ -545,8 +545,8 @@ class Snapshot(BaseSnapshot):
     """The result of `snapshot`. Close it or just drop it when you are done. A forked child can't read it.
 
     Reading it never returns newer data, but can raise:
-        SnapshotExpired: It was closed or not read for 30 seconds, too many of its records were overwritten, or one of its nodes has
-            stopped or lost a replica.
+        SnapshotExpired: It was closed or could not be renewed for 30 seconds, too many of its records were overwritten, or one of its
+            nodes has stopped or lost a replica.
         InvalidArgument: It does not contain the keys.
     """
 
