@@ -24,7 +24,7 @@ from .ycsb import Server, spread
 ACCOUNTS, ROUNDS = int(os.environ.get("ACCOUNTS", 1_000_000)), int(os.environ.get("ROUNDS", 3))
 SECONDS = 10
 OPENING_BALANCE = 1000
-EXPORTS = {"none": None, "plain": [], "snapshot": ["--consistent"]}
+EXPORTS = {"none": None, "plain": ["--no-snapshot"], "snapshot": []}
 
 
 def total_of(export):

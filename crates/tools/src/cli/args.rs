@@ -203,9 +203,8 @@ pub enum Command {
     Import(Import),
     /// Export keys and values to a file
     ///
-    /// Writes JSON lines in key order, in the format that import reads. The file contains every key that exists during
-    /// the whole export. If a key is written during the export, the file contains its old or its new state,
-    /// unless you use --consistent or --snapshot. If a key
+    /// Writes JSON lines in key order, in the format that import reads. The file contains the keys as they were at
+    /// one instant, from a snapshot. If that snapshot ends, for example because a node stops, the export fails. If a key
     /// expires, the file contains its remaining time. The first line contains the time of the export, and the last one the
     /// number of keys and a checksum.
     ///
@@ -621,9 +620,14 @@ pub struct Export {
     /// Export only keys with this prefix
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
-    /// Export the keys as they are at one instant, from a new snapshot
+    /// Export the keys as they are at one instant, from a new snapshot; this is the default
     #[arg(long)]
     pub consistent: bool,
+    /// Use a plain scan, which survives the failure of a node
+    ///
+    /// The keys are then from different moments. One that is renamed meanwhile can be missing, or occur under both names.
+    #[arg(long, conflicts_with_all = ["consistent", "snapshot"])]
+    pub no_snapshot: bool,
     /// Read from this snapshot, which the command snapshot has opened
     #[arg(long, value_name = "ID", conflicts_with = "consistent")]
     pub snapshot: Option<String>,

@@ -1,12 +1,13 @@
-//! Implements the command `export`, which writes records to a file as JSON lines, in key order.
+//! Implements the command `export`, which writes records to a file as JSON lines, in key order, as of one instant.
 
 use std::io::{BufWriter, Write};
 use std::path::Path;
+use std::time::Duration;
 
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::{Stream, TryStreamExt as _};
 use indicatif::ProgressBar;
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::data::bytes;
 use super::{framing, jsonl};
@@ -16,10 +17,15 @@ use crate::files::Output;
 use crate::terminal::signals::Listener;
 use crate::terminal::text::unix_ms;
 use crate::terminal::{EXIT_PIPE, Fault, Format, Outcome};
-use rushkv_client::{Client, Keys, ScanOptions};
+use rushkv_client::error::{Error, Reason, UNREACHED};
+use rushkv_client::{Client, Keys, Record, ScanOptions};
+use rushkv_protocol::rpc::HAS_HINT;
 
 /// Number of keys between two updates of the progress bar.
 const BAR_EVERY: u64 = 1024;
+
+/// How long to wait for the cluster to close the snapshot.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(in crate::cli) async fn run(session: &mut Session, args: Export) -> Outcome {
     // If stdout is a file, the shell may have opened it to append to it.
@@ -97,27 +103,51 @@ async fn copy(
     args: &Export,
     bar: &ProgressBar,
     count: &mut u64,
-    mut write: impl FnMut(&[u8]) -> Result<(), Fault>,
+    write: impl FnMut(&[u8]) -> Result<(), Fault>,
 ) -> Result<(), Fault> {
     let options = options(args);
+    if let Some(id) = &args.snapshot {
+        return write_lines(client.snapshot_with_id(id)?.scan(options), bar, count, write).await;
+    }
+    if args.no_snapshot {
+        let started = Instant::now();
+        // The times to live count from the start. Otherwise, the last keys of a long export would expire early.
+        let from_start = |mut record: Record| {
+            record.ttl = record.ttl.map(|ttl| ttl + started.elapsed());
+            record
+        };
+        return write_lines(client.scan(options).map_ok(from_start), bar, count, write).await;
+    }
     let keys = Keys { start: options.start.clone(), end: options.end.clone() };
-    let snapshot = match &args.snapshot {
-        Some(id) => Some(client.snapshot_with_id(id)?),
-        None if args.consistent => Some(client.snapshot([keys]).await?),
-        None => None,
-    };
-    let started = Instant::now();
+    let snapshot = client.snapshot([keys]).await.map_err(suggest_plain_scan)?;
+    let written = write_lines(snapshot.scan(options).map_err(suggest_plain_scan), bar, count, write).await;
+    // The result stands, and the snapshot also ends by itself.
+    let _ = timeout(CLOSE_TIMEOUT, snapshot.close()).await;
+    written
+}
+
+/// Names the flag in those errors that a plain scan may not have.
+fn suggest_plain_scan(mut error: Error) -> Error {
+    let is_of_snapshot =
+        matches!(error.reason, Reason::SnapshotExpired | Reason::Overloaded | Reason::Unavailable);
+    if !is_of_snapshot || error.metadata.contains_key(UNREACHED) || error.metadata.contains_key(HAS_HINT) {
+        return error;
+    }
+    error.message += "; export again, or add --no-snapshot if the keys may be from different moments";
+    error.with(HAS_HINT, true)
+}
+
+async fn write_lines(
+    mut records: impl Stream<Item = Result<Record, Error>> + Unpin,
+    bar: &ProgressBar,
+    count: &mut u64,
+    mut write: impl FnMut(&[u8]) -> Result<(), Fault>,
+) -> Result<(), Fault> {
     let (mut export, mut line) = framing::Export::start(unix_ms());
     write(&line)?;
-    let mut records = match &snapshot {
-        Some(snapshot) => snapshot.scan(options).boxed(),
-        None => client.scan(options).boxed(),
-    };
     while let Some(record) = records.try_next().await? {
         line.clear();
-        // The times to live count from the start. Otherwise, the last keys of a long export would expire early.
-        let ttl = record.ttl.map(|ttl| if snapshot.is_some() { ttl } else { ttl + started.elapsed() });
-        jsonl::encode(&record.key, &record.value, ttl, &mut line);
+        jsonl::encode(&record.key, &record.value, record.ttl, &mut line);
         export.add(&line);
         write(&line)?;
         *count = export.keys;
@@ -125,9 +155,39 @@ async fn copy(
             bar.set_position(*count);
         }
     }
-    if let Some(snapshot) = snapshot.filter(|_| args.consistent) {
-        // The export is complete, and the snapshot also ends by itself.
-        let _ = snapshot.close().await;
-    }
     write(&export.trailer())
+}
+
+#[cfg(test)]
+mod tests {
+    use rushkv_fake::{Act, Fake};
+    use rushkv_protocol::error::to_status;
+
+    use super::*;
+    use crate::cli::tests::cli;
+
+    #[tokio::test]
+    async fn an_export_uses_a_snapshot_unless_a_flag_forbids_it() {
+        for (flags, snapshots) in [(&[][..], 1), (&["--consistent"], 1), (&["--no-snapshot"], 0)] {
+            let fake = Fake::start().await;
+            assert_eq!(cli(&fake, &[&["export", "-"], flags].concat()).await.exit, 0);
+            assert_eq!(
+                [fake.count("open_snapshot"), fake.count("close_snapshot")],
+                [snapshots; 2],
+                "{flags:?}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn an_export_fails_with_its_snapshot_and_names_the_flag() {
+        let fake = Fake::with(Box::new(|call, _| match call {
+            "scan" => Act::Fail(to_status(&Error::new(Reason::SnapshotExpired, "ended"))),
+            _ => Act::Work,
+        }))
+        .await;
+        let output = cli(&fake, &["export", "-"]).await;
+        assert!(output.exit == 5 && output.err.contains("--no-snapshot"), "{output:?}");
+        assert_eq!(output.text().lines().count(), 1, "a failed export has a trailer");
+    }
 }
