@@ -1,10 +1,11 @@
 """Copies the strings of a Redis database to RushKV, with their times to live. docs/guides/coming-from-redis.md shows how to run it.
 
-The exit code is 0 if all keys were copied, and 3 if some were left out.
+From a Redis Cluster, it copies all shards. The exit code is 0 if all keys were copied, and 3 if some were left out.
 """
 
 import collections
 import sys
+import urllib.parse
 
 import redis
 
@@ -14,6 +15,38 @@ KEY_BYTES_MAX = 4096
 VALUE_BYTES_MAX = 1024 * 1024
 BATCH_BYTES = 1024 * 1024
 TTL_MS_MAX = 1000 * 365 * 86_400 * 1000
+SLOTS = 16384
+
+
+def is_cluster(source: redis.Redis) -> bool:
+    """Every user may send HELLO. Redis 5 lacks it, but has no users either."""
+    try:
+        hello = source.execute_command("HELLO")
+    except redis.ResponseError:
+        return bool(source.info("cluster").get("cluster_enabled"))
+    fields = hello if isinstance(hello, dict) else dict(zip(hello[::2], hello[1::2]))
+    return fields.get(b"mode") == b"cluster"
+
+
+def shards(url: str) -> list[tuple[str, int, int]]:
+    """Return the URL of the master for each range of slots, with the first and the last slot. A single server has all."""
+    source, parts = redis.from_url(url), urllib.parse.urlsplit(url)
+    if not is_cluster(source):
+        return [(url, 0, SLOTS - 1)]
+    try:
+        slots = source.execute_command("CLUSTER", "SLOTS")
+    except redis.exceptions.NoPermissionError:
+        raise ValueError("this is a Redis Cluster; to find its shards, the user needs +cluster|slots") from None
+    login, at, _ = parts.netloc.rpartition("@")
+    found = []
+    for first, last, (host, port, *_), *_ in slots:
+        # A node may not know its own address.
+        name = host.decode() if host else parts.hostname
+        address = f"[{name}]:{port}" if ":" in name else f"{name}:{port}"
+        found.append((parts._replace(netloc=login + at + address).geturl(), first, last))
+    if sum(last - first + 1 for _, first, last in found) != SLOTS:
+        raise ValueError("some slots of the Redis Cluster have no master")
+    return sorted(found)
 
 
 def read(source, keys, *commands):
@@ -63,11 +96,25 @@ def copy(source, target):
     return copied, left_out
 
 
+def copy_all(url: str, target: rushkv.Client) -> tuple[int, collections.Counter[str]]:
+    """Like `copy`, for each master."""
+    before = shards(url)
+    copied, left_out = 0, collections.Counter()
+    for master in sorted({master for master, _, _ in before}):
+        more, more_left_out = copy(redis.from_url(master), target)
+        copied += more
+        left_out += more_left_out
+    # Keys may have moved to a master that was already copied.
+    if shards(url) != before:
+        raise ValueError("the shards of the Redis Cluster have changed; run the script again")
+    return copied, left_out
+
+
 def main():
     if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
         sys.exit("usage: copy_from_redis.py redis://HOST:PORT/DATABASE")
     try:
-        copied, left_out = copy(redis.from_url(sys.argv[1]), rushkv.connect(timeout=60))
+        copied, left_out = copy_all(sys.argv[1], rushkv.connect(timeout=60))
     except (redis.RedisError, rushkv.Error, TypeError, ValueError) as error:
         sys.exit(f"the copy is incomplete: {error}")
     print(f"copied: {copied}")

@@ -75,3 +75,33 @@ def test_from_redis(proxied, tmp_path):
     assert "timestamp as ttl" in done.stderr
     assert {record.key: record.value for record in kv.scan()} == strings
     assert 500 < kv.get_record("7").ttl <= 1001 and kv.get_record("8").ttl is None and kv.add("8") == 9
+
+
+def test_from_all_shards_of_a_redis_cluster(proxied, tmp_path):
+    import redis
+
+    # The port of a node, and that of its bus.
+    ports = [(free_port(), free_port()) for _ in range(2)]
+    nodes = [redis.Redis("127.0.0.1", port) for port, _ in ports]
+    argv = [sys.executable, "examples/copy_from_redis.py", f"redis://reader:word@127.0.0.1:{ports[0][0]}/0"]
+
+    def says(port, words, text):
+        return lambda: text in run(["redis-cli", "-p", port, *words], ok=None).stdout
+
+    with contextlib.ExitStack() as stack:
+        for node, (port, bus), slots in zip(nodes, ports, [(0, 8191), (8192, 16383)], strict=True):
+            flags = f"--port {port} --cluster-port {bus} --cluster-enabled yes --cluster-config-file {port}.conf"
+            stack.enter_context(server("redis-server", "--bind", "127.0.0.1", *flags.split(), cwd=tmp_path))
+            poll("Redis serves", says(port, ["ping"], "PONG"), WAIT_MAX)
+            node.execute_command("CLUSTER", "ADDSLOTSRANGE", *slots)
+            node.execute_command("ACL SETUSER reader on >word ~* +@read +@connection")
+        nodes[0].execute_command("CLUSTER", "MEET", "127.0.0.1", *ports[1])
+        for port, _ in ports:
+            poll("the cluster serves", says(port, ["cluster", "info"], "cluster_state:ok"), WAIT_MAX)
+        # These keys have the slots 3300 and 15495.
+        nodes[0].set("b", "first")
+        nodes[1].set("a", "second")
+        assert "+cluster|slots" in run(argv, env={"RUSHKV_URL": proxied.url}, ok=(1,)).stderr
+        nodes[0].execute_command("ACL SETUSER reader +cluster|slots")
+        assert run(argv, env={"RUSHKV_URL": proxied.url}).stdout == "copied: 2\n"
+    assert rushkv.connect(proxied.url, timeout=WAIT_MAX).get_many(["a", "b"]) == [b"second", b"first"]
