@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use std::error::Error as _;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{TryFutureExt as _, TryStreamExt as _};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
@@ -30,6 +31,9 @@ pub(super) struct Bucket {
     store: Arc<PrefixStore<AmazonS3>>,
     /// Has no limit on silence, because a server is silent during an upload.
     uploads: PrefixStore<AmazonS3>,
+    /// The same with a checksum. A bucket with Object Lock requires one, and some providers refuse it.
+    uploads_with_checksum: PrefixStore<AmazonS3>,
+    needs_checksum: AtomicBool,
     /// Empty for AWS itself, where the name of a bucket is unique.
     endpoint: String,
 }
@@ -62,6 +66,8 @@ impl Bucket {
             .with_allow_http(true)
             .with_bucket_name(bucket)
             .with_retry(retry)
+            // Files are deleted one by one, and some providers lack the call for lists.
+            .with_disable_bulk_delete(true)
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "1day");
         let store = uploads
             .clone()
@@ -71,8 +77,35 @@ impl Bucket {
             )
             .with_http_connector(listing::Connector);
         let open = |builder| build(builder, is_plain).map(|store| PrefixStore::new(store, prefix.clone()));
-        Ok(Bucket { store: Arc::new(open(store)?), uploads: open(uploads)?, endpoint })
+        Ok(Bucket {
+            store: Arc::new(open(store)?),
+            uploads_with_checksum: open(uploads.clone().with_checksum_algorithm(Checksum::SHA256))?,
+            uploads: open(uploads)?,
+            needs_checksum: AtomicBool::new(false),
+            endpoint,
+        })
     }
+
+    /// Adds a checksum if the server has refused an upload without one.
+    async fn upload(&self, path: &Path, content: Bytes) -> object_store::Result<()> {
+        if self.needs_checksum.load(Ordering::Relaxed) {
+            return self.uploads_with_checksum.put(path, content.into()).await.map(drop);
+        }
+        let refusal = match self.uploads.put(path, content.clone().into()).await {
+            Err(error) if is_bad_request(&error) => error,
+            result => return result.map(drop),
+        };
+        match self.uploads_with_checksum.put(path, content.into()).await {
+            // The checksum was not the cause, and this error may only be about it.
+            Err(error) if is_bad_request(&error) => Err(refusal),
+            result => result.map(|_| self.needs_checksum.store(true, Ordering::Relaxed)),
+        }
+    }
+}
+
+/// Providers differ in their codes for a missing checksum, and the library has the status only in its text.
+fn is_bad_request(error: &object_store::Error) -> bool {
+    error.to_string().contains("400 Bad Request")
 }
 
 /// A minimal system has no CA certificates. An endpoint that `is_plain` needs none.
@@ -101,8 +134,8 @@ impl Store for Bucket {
         let path = Path::from(name);
         let limit = SILENCE_MAX + Duration::from_secs(content.len() as u64 / UPLOAD_RATE_MIN);
         Box::pin(async move {
-            match timeout(limit, self.uploads.put(&path, content.into())).await {
-                Ok(result) => result.map(drop).map_err(explain),
+            match timeout(limit, self.upload(&path, content)).await {
+                Ok(result) => result.map_err(explain),
                 Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the server does not respond")),
             }
         })
