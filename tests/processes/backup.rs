@@ -12,6 +12,7 @@ use rushkv_testkit::cluster::WAIT_MAX;
 use rushkv_testkit::process::Daemon;
 use rushkv_testkit::program;
 use rushkv_testkit::tools::{ok, parts};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 /// A node, with the tools on its socket for administrators.
@@ -177,6 +178,14 @@ fn a_secured_cluster_needs_the_key_and_ignores_forged_backups() {
         assert_eq!(restored[field], site.json(&["cluster", "info"])["cluster_id"]);
     }
     assert_eq!(ok(new.cli(&["get", "password"])), "hunter2");
+
+    let open = Site::start();
+    let restore = ["restore", target, "--key-file", key];
+    for flags in [&[][..], &["--prefix=pass"], &["--dry-run"]] {
+        open.fails(&[&restore, flags].concat(), 4, "--insecure");
+    }
+    assert_eq!(ok(open.cli(&["scan"])), "");
+    assert_eq!(open.json(&[&restore[..], &["--prefix=pass", "--insecure"]].concat())["written"], 1);
 }
 
 #[test]
@@ -210,6 +219,26 @@ fn a_drill_does_not_take_the_target_over_and_a_replacement_does() {
     copy.node.kill();
     copy.node.start();
     until("the copy serves", || copy.cli(&["get", "owner"]).stdout == b"copy");
+}
+
+#[test]
+fn a_runner_refuses_a_tiny_keep_and_keeps_its_target_from_a_drill() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = &path(&dir, "target");
+    let production = Site::start();
+    for keep in ["--keep=7s", "--keep=7m"] {
+        production.fails(&["backup", "run", target, keep], 2, "use at least 1h");
+    }
+    production.json(&["backup", "create", target]);
+    let mut runner = Running(production.tool("rushkvctl", &["backup", "run", target]).spawn().unwrap());
+    let copy = Site::start();
+    copy.json(&["restore", target]);
+    until("the runner has a point", || ok(production.ctl(&["backup", "list", target])).contains("running"));
+    let take_over = ["backup", "create", target, "--take-over"];
+    copy.fails(&take_over, 4, "still makes backups");
+    kill_process(Pid::from_child(&runner.0), Signal::TERM).unwrap();
+    runner.0.wait().unwrap();
+    copy.json(&take_over);
 }
 
 /// The records of the restore must not count as those of clients, for which the cluster would be opened.
@@ -312,6 +341,7 @@ fn an_older_backup_does_not_silently_replace_one_that_has_lost_its_points() {
     assert_eq!(ok(site.cli(&["get", "k"])), "new");
     let (code, _, message) = parts(site.ctl(&["restore", target, "--prefix=k", "--backup", older]));
     assert!(code == 0 && message.contains("To replace them, add --overwrite"), "{message}");
+    site.fails(&["restore", target, "--prefix=", "--overwrite", "--backup", older], 2, "the prefix is empty");
     site.json(&["restore", target, "--prefix=k", "--overwrite", "--backup", older]);
     assert_eq!(ok(site.cli(&["get", "k"])), "old");
 }

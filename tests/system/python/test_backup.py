@@ -4,6 +4,8 @@ import base64
 import contextlib
 import datetime
 import functools
+import http.client
+import http.server
 import json
 import os
 import pathlib
@@ -166,15 +168,16 @@ def test_a_disaster(subtests, minio, scratch):
             fails("--take-over", "backup", "create", url, env=saver)
             ctl("backup", "create", url, "--take-over", env=saver)
             assert len(data("backup", "prune", url, "--keep", "1ms", "--dry-run", env=saver)) == 2
-    with single_node() as node, subtests.test("--keep-ttl brings expired keys back, and a missing secret is reported"):
-        assert "this one has none" in ctl("-s", node.address, "restore", url, "--at", at, "--keep-ttl").stderr
+    with single_node() as node, subtests.test("--keep-ttl brings expired keys back, and a missing secret is refused"):
+        fails("--insecure", "-s", node.address, "restore", url)
+        ctl("-s", node.address, "restore", url, "--at", at, "--keep-ttl", "--insecure")
         node.cli("get", "short")
         poll("the key expires", lambda: node.cli("get", "short", ok=(0, 3)).returncode, 30)
     with subtests.test("two restores of the same backup of a restored cluster use different revisions"):
         revisions = []
         for _ in range(2):
             with single_node() as node:
-                ctl("-s", node.address, "restore", "s3://bucket/disaster")
+                ctl("-s", node.address, "restore", "s3://bucket/disaster", "--insecure")
                 revisions.append(json.loads(node.cli("-o", "json", "put", "k", "v").stdout)["revision"])
         assert revisions[1] > revisions[0] + 100_000, revisions
 
@@ -346,7 +349,7 @@ def test_runners(subtests, rclone, node):
             assert data(*undo, "--overwrite")["written"] == 3
             print(f"{(lost := accident.timestamp() - float(node.cli('get', 'orders/time').stdout)):.1f} s were lost")
             assert lost <= 15
-        with background(*argv, "--full-every=3s", "--point-every=2s", "--keep=1s") as second:
+        with background(*argv, "--full-every=3s", "--point-every=2s", "--keep=3s") as second:
             with subtests.test(
                 "a second runner stands by, takes over and prunes, and the first one harms nothing when it continues"
             ):
@@ -360,6 +363,43 @@ def test_runners(subtests, rclone, node):
                     runner.terminate()
                     assert runner.wait(60) == 0
                 ctl("backup", "verify", url)
+
+
+@pytest.mark.parametrize("needs_checksum", [True, False])
+def test_a_strict_provider(minio, node, monkeypatch, needs_checksum):
+    """It requires checksums, as AWS does with Object Lock, or it refuses them. It can't delete lists of objects."""
+    upstream = os.environ["AWS_ENDPOINT_URL"].removeprefix("http://")
+
+    class Proxy(http.server.BaseHTTPRequestHandler):
+        def forward(self) -> None:
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            has_checksum = "x-amz-checksum-sha256" in self.headers
+            if self.command == "POST" or (self.command == "PUT" and has_checksum != needs_checksum):
+                return self.send_error(400)
+            with contextlib.closing(http.client.HTTPConnection(upstream)) as connection:
+                connection.request(self.command, self.path, body, dict(self.headers))
+                response = connection.getresponse()
+                self.send_response_only(response.status)
+                for name, value in response.getheaders():
+                    if name.lower() != "transfer-encoding":
+                        self.send_header(name, value)
+                self.end_headers()
+                self.wfile.write(response.read())
+
+        do_GET = do_PUT = do_POST = do_DELETE = forward
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as proxy:
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{proxy.server_port}")
+        backup, url = ["-s", node.address, "backup"], "s3://bucket/strict"
+        try:
+            for _ in range(2):
+                ctl(*backup, "create", url)
+            assert len(data(*backup, "prune", url, "--keep=1ms")) == 1
+            assert states(url) == ["complete"]
+            ctl("backup", "verify", url)
+        finally:
+            proxy.shutdown()
 
 
 def test_a_damaged_target(subtests, node, target):

@@ -108,6 +108,9 @@ pub struct Run {
     #[command(flatten)]
     pub source: Source,
     /// Keep all points that are younger than this
+    ///
+    /// It must be at least 1h, or at least --full-every. For each new full backup, at most two old ones are removed. To remove
+    /// more, use backup prune.
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = text::with_unit)]
     pub keep: Duration,
     /// Start a new full backup after this time
@@ -152,6 +155,9 @@ pub struct Restore {
     /// Continue although the disks seem too small; values that compress well need less than the estimate
     #[arg(long, conflicts_with = "prefix")]
     pub ignore_space: bool,
+    /// Restore the backup of a secured cluster into an open one, where anyone who can connect reads its data
+    #[arg(long)]
+    pub insecure: bool,
     /// Put the missing keys with this prefix back into a running cluster, as ordinary writes
     #[arg(long)]
     pub prefix: Option<OsString>,
@@ -161,7 +167,7 @@ pub struct Restore {
     /// Also replace the keys that exist
     #[arg(long, requires = "prefix")]
     pub overwrite: bool,
-    /// Don't ask before overwriting from a point that is more than a day older than --at, or than now
+    /// Don't ask before overwriting all keys, or from a point that is more than a day older than --at, or than now
     #[arg(long, short = 'y')]
     pub yes: bool,
 }

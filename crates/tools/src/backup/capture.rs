@@ -15,12 +15,12 @@ use rushkv_protocol::proto::v1::{Cut, ReadChangesRequest, TakeCutRequest};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::catalog::Catalog;
+use super::catalog::{Backup, Catalog};
 use super::format::Point;
 use super::location::Target;
 use super::names::{BackupName, PointName, Position, TargetId};
 use super::recorder::{Output, Recorder};
-use super::timeline::CLOCK_TOLERANCE_MS;
+use super::timeline::{CLOCK_TOLERANCE_MS, late_after};
 use super::upload::{self, Upload};
 use super::{PATIENCE, Result, is_transient, patiently, random, refused};
 use crate::terminal::{Fault, text};
@@ -98,7 +98,11 @@ impl Capture {
             .claim_for(&cluster)
             .and_then(|claim| check_history(&catalog, &cluster, claim.term).map(|()| claim))
         {
-            Err(_) if take_over => identity.take_over(&cluster)?,
+            Err(_) if take_over => {
+                let claim = identity.take_over(&cluster)?;
+                check_abandoned(&catalog, &cluster)?;
+                claim
+            }
             claim => claim?,
         };
         if cluster.at_unix_ms.abs_diff(text::unix_ms()) > CLOCK_TOLERANCE_MS {
@@ -249,6 +253,26 @@ impl Capture {
             )));
         }
         Ok(())
+    }
+}
+
+/// Fails if another cluster still adds points. This one is then a copy, and taking the target over would stop those backups.
+fn check_abandoned(catalog: &Catalog, cluster: &Cut) -> Result<()> {
+    let is_running = |point: &&PointName| {
+        point.interval_ms > 0
+            && *point.backup.cluster_id != *cluster.cluster_id
+            && point.at_unix_ms.abs_diff(text::unix_ms()) <= late_after(point.interval_ms)
+    };
+    let unfinished = catalog.backups.iter().filter(|backup| !backup.is_finished());
+    match unfinished.filter_map(Backup::last_point).find(is_running) {
+        Some(point) => Err(refused(format!(
+            "cluster {} still makes backups in {}; for a drill, use another directory or prefix; otherwise, stop its \
+             backup service, and try again in {} s",
+            point.backup.cluster_id,
+            catalog.target,
+            late_after(point.interval_ms) / 1000
+        ))),
+        None => Ok(()),
     }
 }
 

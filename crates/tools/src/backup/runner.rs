@@ -23,7 +23,7 @@ use super::identity::Identity;
 use super::location::Target;
 use super::names::{BackupName, PointName, TargetId};
 use super::report::Reporter;
-use super::schedule::{Action, Jobs, Schedule};
+use super::schedule::{Action, Jobs, Removals, Schedule};
 use super::timeline::Aging;
 use super::{Result, describe, key, patiently, prune, random, upload};
 use crate::terminal::{Fault, Outcome, Printer, text};
@@ -36,7 +36,17 @@ const TICK: Duration = Duration::from_millis(200);
 /// Runners that start together may each give a new target an id. After this time, they all read the same one.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
+/// A shorter `--keep` probably has the wrong unit, unless full backups are as frequent.
+const KEEP_MIN: Duration = Duration::from_hours(1);
+
 pub async fn run(args: Run, client: Client, printer: &mut Printer) -> Outcome {
+    if args.keep < KEEP_MIN.min(args.full_every) {
+        return Err(Fault::Usage(format!(
+            "--keep {} would remove all backups but the newest; use at least {}, such as 7d, or lower --full-every",
+            text::rounded(args.keep),
+            text::rounded(KEEP_MIN.min(args.full_every))
+        )));
+    }
     let target = Target::open(&args.source.place)?;
     let cluster = describe(&client).await?;
     key::require(&target.key, &args.source.place.key, !cluster.ca_hashes.is_empty())?;
@@ -71,6 +81,7 @@ pub async fn run(args: Run, client: Client, printer: &mut Printer) -> Outcome {
     };
     let runner = Runner {
         setup,
+        removals: Mutex::new(Removals::new(args.full_every, Instant::now())),
         args,
         cluster,
         lease,
@@ -117,6 +128,7 @@ struct Runner {
     /// When the newest point was reported, or the lease acquired.
     reported_at: Mutex<Instant>,
     prune_now: Notify,
+    removals: Mutex<Removals>,
 }
 
 /// A backup that is running.
@@ -274,6 +286,7 @@ impl Runner {
                     "full backup {} is stored and verified; following changes",
                     job.capture.name
                 ));
+                self.removals.lock().renew(Instant::now());
                 self.prune_now.notify_one();
                 has_first = true;
             }
@@ -359,9 +372,21 @@ impl Runner {
         let plan = prune::plan(&catalog, &describe(client).await?, self.args.keep, aging, bar).await?;
         plan.warnings(&catalog).into_iter().for_each(|warning| self.setup.note(warning));
         *self.damaged.lock() = plan.damaged;
+        let mut spared = 0;
         for backup in plan.obsolete.iter().rev() {
+            if backup.last_point().is_some() && !self.removals.lock().take(Instant::now()) {
+                spared += 1;
+                continue;
+            }
             prune::remove(target, backup).await?;
             self.setup.note(format!("removed backup {}", backup.name));
+        }
+        if spared > 0 {
+            self.setup.note(format!(
+                "backups that are older than --keep {}, and will be removed as new ones are added: {spared}; to remove them \
+                 now, run rushkvctl backup prune",
+                text::rounded(self.args.keep)
+            ));
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use super::args::Restore;
 use super::catalog::{Backup, Catalog};
 use super::location::Target;
 use super::timeline::Dated;
-use super::{Result, confirm, inspect, key};
+use super::{Result, confirm, inspect, key, refused, verify};
 use crate::terminal::fault::EXIT_SALVAGED;
 use crate::terminal::{Fault, Outcome, Printer, text};
 pub(super) use replay::Replay;
@@ -29,11 +29,19 @@ const DISTANCE_MAX: Duration = Duration::from_hours(24);
 
 pub async fn restore(args: Restore, client: &Client, printer: &mut Printer) -> Outcome {
     let target = Target::open(&args.point.place)?;
-    key::require(&target.key, &args.point.place.key, client.identify().await?.has_secret)?;
+    let has_secret = client.identify().await?.has_secret;
+    key::require(&target.key, &args.point.place.key, has_secret)?;
     let catalog = inspect::read_catalog(&target, args.point.backup.as_deref(), printer).await?;
     let selected = catalog.select(&args.point)?;
     check_backups(&catalog, &args, selected, printer)?;
-    check_distance(&args, selected, printer)?;
+    if !has_secret && !args.insecure && was_secured(&catalog, selected).await? {
+        return Err(refused(
+            "the backup is of a secured cluster, but this one has no secret, so anyone who can connect could read the data; \
+             nothing was changed; start the nodes with the old secret file, or add --insecure"
+                .into(),
+        ));
+    }
+    check_overwrite(&args, selected, printer)?;
     let replay = match args.prefix {
         Some(_) => {
             let mut replay = Replay::open(&catalog, selected, args.salvage, printer).await?;
@@ -65,7 +73,34 @@ fn check_backups(catalog: &Catalog, args: &Restore, selected: &Dated, printer: &
     Ok(())
 }
 
-fn check_distance(args: &Restore, selected: &Dated, printer: &mut Printer) -> Result<()> {
+/// Returns whether the cluster had a secret at the selected point, or at the newest readable one.
+async fn was_secured(catalog: &Catalog, selected: &Dated) -> Result<bool> {
+    let has_secret = async |point: &Dated| match verify::point(&catalog.target, &point.name).await {
+        Err(Fault::Damage(_)) => Ok(None),
+        point => point.map(|point| Some(!point.cut.ca_hashes.is_empty())),
+    };
+    if has_secret(selected).await? == Some(true) {
+        return Ok(true);
+    }
+    for point in catalog.timeline.0.iter().rev() {
+        if let Some(has_secret) = has_secret(point).await? {
+            return Ok(has_secret);
+        }
+    }
+    Ok(false)
+}
+
+/// Asks before `--overwrite` does more than the operator has probably meant.
+fn check_overwrite(args: &Restore, selected: &Dated, printer: &mut Printer) -> Result<()> {
+    let asks = args.overwrite && !args.dry_run && !args.yes;
+    // A variable that is not set gives an empty prefix.
+    if asks && args.into.as_ref().or(args.prefix.as_ref()).is_some_and(|prefix| prefix.is_empty()) {
+        let time = selected.time();
+        confirm(
+            printer,
+            &format!("the prefix is empty, so --overwrite can reset any key to its value of {time}"),
+        )?;
+    }
     let Some(distance) = excessive_distance(args.point.at, selected.at, text::unix_ms()) else {
         return Ok(());
     };
@@ -75,7 +110,7 @@ fn check_distance(args: &Restore, selected: &Dated, printer: &mut Printer) -> Re
         Some(_) => format!("the last point up to that time is {time}, which is {distance} earlier"),
         None => format!("the point to restore is {time}, which is {distance} old"),
     };
-    if args.overwrite && !args.dry_run && !args.yes {
+    if asks {
         return confirm(printer, &format!("{problem}, and --overwrite replaces keys with its values"));
     }
     printer.message(&format!("warning: {problem}"));
