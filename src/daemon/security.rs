@@ -1,8 +1,8 @@
 //! Decides at startup whether the node is open or secured.
 //!
 //! A node with a secret file is secured. Without one, it is open. A node that is reachable from other hosts only starts
-//! open if the configuration allows this, or if it was already open and reachable before, so that an upgrade does not
-//! stop a cluster.
+//! open if the configuration allows this, or if it has recorded that it was open and reachable when it last ran, so that
+//! a running cluster does not stop.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -35,13 +35,12 @@ enum Access {
 }
 
 impl Access {
-    /// Returns `None` if the node is new or has only run earlier versions, which did not record the access mode.
+    /// Returns `None` if the node is new, or if the file is missing or damaged.
     fn read(data_dir: &Path) -> Option<Access> {
         match fs::read(data_dir.join(ACCESS)).as_deref() {
             Ok(b"local") => Some(Access::Local),
             Ok(b"plaintext") => Some(Access::Plaintext),
             Ok(b"tls") => Some(Access::Tls),
-            // An earlier version wrote only the marker.
             _ if data_dir.join(MARKER).exists() => Some(Access::Tls),
             _ => None,
         }
@@ -84,7 +83,8 @@ pub fn decide(loaded: &LoadedConfig) -> Result<Security, String> {
         return Ok(Security::Secured(tls));
     }
 
-    let was_secured = config.data_dir.join(MARKER).exists();
+    let access = Access::read(&config.data_dir);
+    let was_secured = config.data_dir.join(MARKER).exists() || access == Some(Access::Tls);
     // With a new secret, the other nodes and all clients would refuse this node.
     let obtain = match was_secured {
         true => "set security.secret_file to the file that this node has used, or copy it from another node"
@@ -98,7 +98,7 @@ pub fn decide(loaded: &LoadedConfig) -> Result<Security, String> {
     // applies to a node that once required TLS, provided that TLS has since been turned off.
     let is_first_step = config.transition == Some(Transition::Accept)
         && has_cluster(&config.data_dir)
-        && Access::read(&config.data_dir) != Some(Access::Tls);
+        && access != Some(Access::Tls);
     if config.secret_file.is_some() && !is_first_step {
         return Err(format!("security.secret_file = \"{secret_file}\": does not exist; {obtain}"));
     }
@@ -125,7 +125,7 @@ pub fn decide(loaded: &LoadedConfig) -> Result<Security, String> {
     if config.addr.is_loopback() {
         return Ok(Security::Open { is_intended: true });
     }
-    if has_cluster(&config.data_dir) && Access::read(&config.data_dir) != Some(Access::Local) {
+    if has_cluster(&config.data_dir) && access == Some(Access::Plaintext) {
         warn!(
             addr = %config.addr,
             "everyone who can connect to this node can read and change all data; to protect the cluster, see \
@@ -215,8 +215,7 @@ pub fn record(config: &Config, security: &Security) -> Result<(), String> {
     let uses_tls = security.tls().is_some_and(|tls| tls.transition() != Some(Transition::Accept));
     let access = match uses_tls {
         true => Access::Tls,
-        // The node may listen only on loopback for a while, for example during maintenance.
-        false if config.addr.is_loopback() && Access::read(dir) != Some(Access::Plaintext) => Access::Local,
+        false if config.addr.is_loopback() => Access::Local,
         false => Access::Plaintext,
     };
     write(&dir.join(ACCESS), access.name())
@@ -299,8 +298,20 @@ mod tests {
     fn a_member_of_an_open_cluster_keeps_starting() {
         let machine = Machine::new();
         fs::write(machine.path("data/IDENTITY"), "").unwrap();
-        assert!(is_open(machine.start(PUBLIC), false));
         assert!(is_open(machine.start(INSECURE), true));
+        assert!(is_open(machine.start(PUBLIC), false));
+    }
+
+    #[test]
+    fn a_node_that_does_not_know_that_it_was_open_does_not_open() {
+        let machine = Machine::new();
+        fs::write(machine.path("data/IDENTITY"), "").unwrap();
+        assert!(machine.error(PUBLIC).contains("rushkvctl secret generate"));
+        for content in ["", "locam", "tls"] {
+            fs::write(machine.path("data/ACCESS"), content).unwrap();
+            assert!(machine.error(PUBLIC).contains("security.insecure = true"), "{content}");
+        }
+        assert!(machine.error("").contains("has required TLS"), "the marker is not the only evidence");
     }
 
     #[test]
@@ -311,7 +322,7 @@ mod tests {
         assert!(machine.error(PUBLIC).contains("rushkvctl secret generate"));
         assert!(is_open(machine.start(INSECURE), true));
         assert!(is_open(machine.start(""), true));
-        assert!(is_open(machine.start(PUBLIC), false), "other hosts could connect before");
+        assert!(machine.error(PUBLIC).contains("rushkvctl secret generate"), "only the last run counts");
     }
 
     #[test]
@@ -322,6 +333,7 @@ mod tests {
             "the transition is for existing clusters"
         );
         fs::write(machine.path("data/IDENTITY"), "").unwrap();
+        machine.start(INSECURE).unwrap();
         for lines in [ACCEPT, &format!("{ACCEPT}\nsecurity.secret_file = 'elsewhere'")[..]] {
             assert!(is_open(machine.start(lines), false));
         }
