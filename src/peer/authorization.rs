@@ -32,6 +32,12 @@ impl Peers {
         }
     }
 
+    /// Checks that this node has not been cut off from group 0 while the write of a user was waiting.
+    pub fn check_not_cut_off(&self, call: &Call) -> Result<()> {
+        let User::Client(Some(_)) = &call.user else { return Ok(()) };
+        self.tokens.borrow().cut_off.as_ref().map_or(Ok(()), |why| Err(Error::new(Reason::Unavailable, why)))
+    }
+
     /// Checks the rights of the caller again, and returns the revision to send with a request.
     pub(super) fn users_revision_for(&self, request: &PeerRequest, call: &Call) -> Result<u64> {
         match (self.authorize_again(call)?, request) {

@@ -66,6 +66,9 @@ impl Leaders {
         let mut previous = None;
         loop {
             self.peers.authorize_again(call)?;
+            if kind == Kind::Write {
+                self.peers.check_not_cut_off(call)?;
+            }
             let target = self.leader_target(group);
             *last_target = target.as_ref().ok().copied();
             if let Some(target) = last_target.filter(|_| group != GroupId::META) {

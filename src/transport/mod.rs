@@ -26,6 +26,7 @@
 //! | `resolver` | lookups of names, and their last known addresses |
 //! | `rate_limit` | limits how fast snapshots are sent and received |
 //! | `users_revision` | the revision of the users, which every frame carries |
+//! | `leader_contact` | when this node last had word from the leader of group 0 |
 //! | `impairments` | what the nodes report about their disks and links |
 
 mod calls;
@@ -34,6 +35,7 @@ mod dial;
 pub mod fuzzing;
 mod handshake;
 mod impairments;
+mod leader_contact;
 mod link;
 mod metrics;
 mod options;
@@ -76,6 +78,7 @@ use session::{LastRefusal, Target};
 pub use dial::{Dialer, check_address};
 pub use handshake::{PROTOCOL_MAX, PROTOCOL_MIN};
 pub use impairments::Impairments;
+pub use leader_contact::LeaderContact;
 pub use metrics::Metrics;
 pub use options::Options;
 pub use rushkv_protocol::rpc::{
@@ -103,6 +106,7 @@ pub struct Transport {
     outgoing_rate: RateLimit,
     incoming_rate: Arc<RateLimit>,
     users_revision: Arc<UsersRevision>,
+    leader_contact: Arc<LeaderContact>,
     impairments: Arc<Impairments>,
     lineage: Arc<Lineage>,
 }
@@ -144,6 +148,7 @@ impl Transport {
             outgoing_rate: RateLimit::default(),
             incoming_rate: Arc::default(),
             users_revision: Arc::default(),
+            leader_contact: Arc::default(),
             impairments: Arc::default(),
             lineage,
         })
@@ -151,6 +156,10 @@ impl Transport {
 
     pub fn users_revision(&self) -> &UsersRevision {
         &self.users_revision
+    }
+
+    pub fn leader_contact(&self) -> &LeaderContact {
+        &self.leader_contact
     }
 
     pub fn impairments(&self) -> &Impairments {
@@ -269,6 +278,7 @@ impl Transport {
             refusal: LastRefusal::default(),
             reached: self.reached.clone(),
             users_revision: self.users_revision.clone(),
+            leader_contact: self.leader_contact.clone(),
             impairments: self.impairments.clone(),
             lineage: self.lineage.clone(),
         });

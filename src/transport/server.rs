@@ -23,7 +23,7 @@ use super::link::to_wire;
 use super::metrics::Incoming;
 use super::options::Options;
 use super::rate_limit::RateLimit;
-use super::{Impairments, Transport, UsersRevision};
+use super::{Impairments, LeaderContact, Transport, UsersRevision};
 use crate::error::excerpt;
 use crate::limits::{PEER_FRAME_BYTES, PEER_FRAME_MESSAGES_MAX, PEER_MESSAGE_BYTES_MAX};
 use crate::lineage::{Lineage, PeerRun};
@@ -97,6 +97,7 @@ impl v1::transport_server::Transport for Server {
             metrics: transport.metrics.incoming(from, class),
             snapshot_rate: transport.incoming_rate.clone(),
             users_revision: transport.users_revision.clone(),
+            leader_contact: transport.leader_contact.clone(),
             impairments: transport.impairments.clone(),
             lineage: transport.lineage.clone(),
             peer,
@@ -193,6 +194,7 @@ pub(super) struct IncomingStream {
     metrics: Incoming,
     snapshot_rate: Arc<RateLimit>,
     users_revision: Arc<UsersRevision>,
+    leader_contact: Arc<LeaderContact>,
     impairments: Arc<Impairments>,
     lineage: Arc<Lineage>,
     /// `None` if the peer was refused.
@@ -270,6 +272,7 @@ impl IncomingStream {
             users_revision: self.users_revision.own(),
             last_batch: self.lineage.last_batch(),
             impairment: self.impairments.to_send(self.class),
+            leader_word: self.leader_contact.to_send(self.class),
         }
     }
 
@@ -347,6 +350,7 @@ impl IncomingStream {
             }
         }
         self.users_revision.report(frame.users_revision);
+        self.leader_contact.receive(self.class, frame.leader_word);
         self.impairments.receive(self.from, frame.impairment);
         if let Some(peer) = self.peer {
             self.lineage.witness(peer, frame.last_batch);

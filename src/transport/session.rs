@@ -15,7 +15,7 @@ use super::dial::{CloseGuard, Dialer};
 use super::handshake::{self, Local, name};
 use super::link::{Link, Requests};
 use super::options::Options;
-use super::{ConnectionCounts, Impairments, UsersRevision};
+use super::{ConnectionCounts, Impairments, LeaderContact, UsersRevision};
 use crate::limits::PEER_FRAME_BYTES_MAX;
 use crate::lineage::{Lineage, PeerRun};
 use crate::proto::v1;
@@ -33,6 +33,7 @@ pub(super) struct Target {
     pub refusal: LastRefusal,
     pub reached: watch::Sender<ConnectionCounts>,
     pub users_revision: Arc<UsersRevision>,
+    pub leader_contact: Arc<LeaderContact>,
     pub impairments: Arc<Impairments>,
     pub lineage: Arc<Lineage>,
 }
@@ -186,11 +187,13 @@ impl Session {
             let offer = handshake::offer(me, link.peer, link.class, target.lineage.greeting(Some(link.peer)));
             let lineage = target.lineage.clone();
             let revision = target.users_revision.clone();
+            let leader_contact = target.leader_contact.clone();
             let (impairments, class) = (target.impairments.clone(), link.class);
             let requests = Requests::new(link.clone(), number, offer).map(move |frame| v1::Frame {
                 users_revision: revision.own(),
                 last_batch: lineage.last_batch(),
                 impairment: impairments.to_send(class),
+                leader_word: leader_contact.to_send(class),
                 ..frame
             });
             let mut answers = TransportClient::new(channel)
@@ -233,6 +236,7 @@ impl Session {
                 frame = self.answers.message() => match frame {
                     Ok(Some(frame)) if frame.handshake.is_none() => {
                         target.users_revision.report(frame.users_revision);
+                        target.leader_contact.receive(link.class, frame.leader_word);
                         target.lineage.witness(self.peer, frame.last_batch);
                         target.impairments.receive(link.peer, frame.impairment);
                         link.complete(self.number, frame.messages);

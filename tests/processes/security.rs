@@ -150,7 +150,11 @@ mod slow {
 
     fn administrator(name: &str, token: &Token) -> v1::AddUserRequest {
         let token = Some(v1::NewToken { hash: token.hash().as_bytes().to_vec().into(), ttl_ms: 0 });
-        v1::AddUserRequest { name: name.into(), rules: vec!["read,write *".into(), "admin".into()], token }
+        v1::AddUserRequest {
+            name: name.into(),
+            rules: vec!["read,write *".into(), "monitor,admin".into()],
+            token,
+        }
     }
 
     /// Adds an administrator. Returns its token, and a client that knows only `node`.
@@ -201,6 +205,32 @@ mod slow {
         assert_eq!(app.get("k").await.unwrap_err().reason, Reason::Unavailable);
         add(&root, "second", &cluster.nodes[0]).await;
         app.put("k", "v").await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_that_restarts_without_a_majority_serves_users_only_stale_reads() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut cluster, root) = start(&dir, 2).await;
+        let (_, app) = add(&root, "app", &cluster.nodes[0]).await;
+        app.put("k", "v").await.unwrap();
+        for at in [1, 0] {
+            assert_eq!(cluster.nodes[at].stop(), Some(0));
+        }
+        cluster.nodes[0].start();
+        let started = Instant::now();
+        let is_cut_off = |problem: &v1::Problem| problem.message.contains("only stale reads");
+        while !app.cluster_info().await.is_ok_and(|info| info.problems.iter().any(is_cut_off)) {
+            assert!(started.elapsed() < WAIT_MAX, "{}", cluster.nodes[0].log());
+            sleep(Duration::from_millis(100)).await;
+        }
+        let refused = app.with_timeout(Duration::from_secs(1)).users().await.unwrap_err();
+        assert!(refused.message.contains("only stale reads"), "{refused}");
+        app.get_stale("k").await.unwrap();
+        assert_eq!(root.users().await.unwrap().len(), 1);
+
+        cluster.nodes[1].start();
+        cluster.wait_until_serving().await;
+        app.put("k", "w").await.unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,7 @@
 //!
 //! For each call, the [`Authenticator`] decides whether the caller may use the method. The service then checks the
 //! keys, after it has decoded the request. A node looks up users in its own copy of the metadata, so authentication
-//! works without a leader.
+//! needs no other node. If that copy may lack a revocation, users get only stale reads.
 //!
 //! On an open node, everyone has full access, and these checks are skipped.
 
@@ -117,6 +117,17 @@ impl Caller {
         }
     }
 
+    /// Checks that the caller may do more than stale reads on this node.
+    ///
+    /// # Errors
+    /// Returns [`Reason::Unavailable`] if the caller is a user, and the node would not have learned of a revocation.
+    pub fn check_not_cut_off(&self) -> Result<()> {
+        match self {
+            Caller::User(session) => session.check_not_cut_off(),
+            _ => Ok(()),
+        }
+    }
+
     /// Updates the user's rules if they have changed since the call began.
     ///
     /// # Errors
@@ -219,6 +230,8 @@ pub(in crate::api) struct Session {
     pub(super) login: Login,
     /// Why the node serves no users, if that is so.
     outdated: Option<String>,
+    /// Why the node serves users only stale reads, if that is so.
+    cut_off: Option<String>,
     /// Reports a change when `login` may be outdated.
     tokens: watch::Receiver<Arc<TokenIndex>>,
 }
@@ -246,10 +259,18 @@ impl Session {
         self.outdated.as_ref().map_or(Ok(()), |why| Err(Error::new(Reason::Unavailable, why)))
     }
 
-    /// Looks up the token again, and fails if the user's rules have changed.
+    fn check_not_cut_off(&self) -> Result<()> {
+        self.cut_off.as_ref().map_or(Ok(()), |why| Err(Error::new(Reason::Unavailable, why)))
+    }
+
+    /// Looks up the token again, and fails if the user's rules have changed, or if the node has been cut off since.
     fn renew_unchanged(&self) -> Result<Arc<Session>> {
         let new = self.renew()?;
         new.check_served()?;
+        // A call that began on a cut-off node needs no more than such a node serves.
+        if self.cut_off.is_none() {
+            new.check_not_cut_off()?;
+        }
         match new.login.user.rules == self.login.user.rules {
             true => Ok(new),
             // The new rules may still allow the call. They are checked when the client retries it.
@@ -500,6 +521,10 @@ impl Authenticator {
             Right::Anyone | Right::AnyUser | Right::Keys | Right::Nodes => return Ok(caller),
         };
         caller.check(action, |rules| rules.allow(action), Keys::Range(None, None))?;
+        // Monitoring reads what this node knows, like a stale read, and has to show why the node is cut off.
+        if action != Action::Monitor {
+            caller.check_not_cut_off()?;
+        }
         Ok(caller)
     }
 
@@ -561,12 +586,13 @@ impl Authenticator {
         let error = match index.log_in(token.as_ref(), unix_ms()) {
             Ok(login) => {
                 let (authenticator, share) = (self.clone(), share(&login.user.name)?);
-                let outdated = index.outdated.clone();
-                return Ok(Arc::new(Session { authenticator, client, share, login, outdated, tokens }));
+                let (outdated, cut_off) = (index.outdated.clone(), index.cut_off.clone());
+                return Ok(Arc::new(Session { authenticator, client, share, login, outdated, cut_off, tokens }));
             }
             Err(error) => error,
         };
-        if error == TokenError::Unknown && (index.outdated.is_some() || !(self.knows_all_tokens)()) {
+        let may_lag = index.outdated.is_some() || index.cut_off.is_some();
+        if error == TokenError::Unknown && (may_lag || !(self.knows_all_tokens)()) {
             let message = "this node does not know the user, who may be new: the node can't reach the leader of \
                            the metadata group, or is catching up, or the cluster waits for the end of a restore";
             return Err(Error::new(Reason::Unavailable, message));
@@ -624,6 +650,7 @@ impl Caller {
             client: None,
             share: crate::budget::fair_share::tests::pools(1).share(Some("app"), None),
             outdated: None,
+            cut_off: None,
             login: Login { user: Arc::new(user), token: None, expires_at: None },
             tokens: authenticator.tokens.clone(),
             authenticator,

@@ -30,7 +30,7 @@ use crate::budget::deadline::Deadlines;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{Outcome, Record, Write};
 use crate::limits::{BATCH_OPERATIONS_MAX, OPERATION_BYTES, check_key, check_size};
-use crate::request::{Attempt, Routed, RoutedBatch, Source, WriteBatch};
+use crate::request::{Attempt, Consistency, Routed, RoutedBatch, Source, WriteBatch};
 use crate::waits::Stopwatch;
 pub(super) use counted::Counted;
 pub(super) use snapshot::{CloseSnapshot, OpenSnapshot};
@@ -57,7 +57,8 @@ impl<N: Backend> Api<N> {
         limit: Deadlines,
     ) -> Routed<R::Response> {
         let traffic = origin.traffic(self.node.traffic());
-        let request = match request.check(&origin.caller) {
+        let served = if request.is_stale_read() { Ok(()) } else { origin.caller.check_not_cut_off() };
+        let request = match served.and_then(|()| request.check(&origin.caller)) {
             Ok(request) => request,
             Err(error) => {
                 traffic.refuse();
@@ -95,6 +96,11 @@ pub(super) trait Request: Send + Sized {
     type Response: Send;
     /// Decides whether a missed deadline is a failure or an unknown outcome.
     fn effect(&self) -> Effect;
+
+    /// Decides whether a node that is cut off from group 0 serves the request to a user.
+    fn is_stale_read(&self) -> bool {
+        false
+    }
 
     /// Checks the limits, and the rights of the caller.
     fn check(self, caller: &Caller) -> Result<Self>;
@@ -172,6 +178,10 @@ impl Request for Get {
         Effect::Read
     }
 
+    fn is_stale_read(&self) -> bool {
+        self.1 == Source::Current(Consistency::Stale)
+    }
+
     fn check(self, caller: &Caller) -> Result<Self> {
         check_read(&self.0, caller).map(|()| self)
     }
@@ -205,6 +215,10 @@ impl Request for GetBatch {
 
     fn effect(&self) -> Effect {
         Effect::Read
+    }
+
+    fn is_stale_read(&self) -> bool {
+        self.1 == Source::Current(Consistency::Stale)
     }
 
     fn check(self, caller: &Caller) -> Result<Self> {

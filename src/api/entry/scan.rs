@@ -47,6 +47,10 @@ impl Request for v1::ScanRequest {
         Effect::Read
     }
 
+    fn is_stale_read(&self) -> bool {
+        matches!(wire::consistency(self.consistency), Ok(Consistency::Stale))
+    }
+
     fn check(self, caller: &Caller) -> Result<Self> {
         range(&self, caller).map(|_| self)
     }

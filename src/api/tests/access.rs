@@ -129,6 +129,48 @@ async fn a_node_with_outdated_users_serves_none_of_them() {
 }
 
 #[tokio::test]
+async fn a_node_that_is_cut_off_serves_users_only_stale_reads() {
+    let dir = tempfile::tempdir().unwrap();
+    let token = Token::generate().unwrap();
+    let users = || index([user("app", &["read,write *", "monitor,admin,backup"], &token, None)]);
+    let (server, tls) = start(dir.path(), None, users()).await;
+    let channel = client_channel(&tls, server.address).await;
+    let mut cluster = v1::cluster_client::ClusterClient::new(channel.clone());
+    let mut stream = cluster.watch_topology(with_token(v1::WatchTopologyRequest {}, &token)).await.unwrap();
+    stream.get_mut().message().await.unwrap();
+    let mut cut_off = users();
+    Arc::get_mut(&mut cut_off).unwrap().cut_off = Some("the node is cut off".into());
+    server.node.tokens.send_replace(cut_off);
+
+    let assert_refused = |status: Status| assert_status(&status, Code::Unavailable, "UNAVAILABLE", "no");
+    assert_refused(stream.get_mut().message().await.unwrap_err());
+    let needs_current_users = |right| matches!(right, Right::Admin | Right::ChangeUsers | Right::Backup);
+    for method in METHODS.iter().filter(|method| needs_current_users(method.right)) {
+        assert_refused(call(&channel, method.path, with_token(Vec::new(), &token)).await.unwrap_err());
+    }
+    let mut kv = KvClient::new(channel);
+    assert_refused(kv.put(with_token(put("k", "v"), &token)).await.unwrap_err());
+    assert_refused(kv.watch(with_token(v1::WatchRequest::default(), &token)).await.unwrap_err());
+    for (consistency, is_served) in [(v1::Consistency::Linearizable, false), (v1::Consistency::Stale, true)] {
+        let consistency = consistency.into();
+        let get = v1::GetRequest { key: "k".into(), consistency, ..Default::default() };
+        let batch = v1::BatchGetRequest { keys: vec!["k".into()], consistency, ..Default::default() };
+        let scan = v1::ScanRequest { consistency, ..Default::default() };
+        let errors = [
+            kv.get(with_token(get, &token)).await.err(),
+            kv.batch_get(with_token(batch, &token)).await.err(),
+            kv.scan(with_token(scan, &token)).await.err(),
+        ];
+        let is_refused = |error: Option<Status>| error.is_some_and(|status| status.code() == Code::Unavailable);
+        assert_eq!(errors.map(is_refused), [!is_served; 3]);
+    }
+    cluster.info(with_token(v1::InfoRequest {}, &token)).await.unwrap();
+
+    server.node.tokens.send_replace(users());
+    kv.put(with_token(put("k", "v"), &token)).await.unwrap();
+}
+
+#[tokio::test]
 async fn users_change_only_with_a_token_during_the_move_to_tls() {
     let dir = tempfile::tempdir().unwrap();
     let (server, tls) = start(dir.path(), Some(Transition::Accept), index([])).await;

@@ -1,8 +1,10 @@
 //! Decides whether this node's copy of the users is recent enough to authorize calls.
 //!
 //! The copy is outdated after a start, until it is as new as the copies of the members that respond within
-//! [`START_WINDOW`]. Later, it is outdated while it lacks a revision that was reported [`LAG_MAX`] ago. A leader of the
-//! metadata group is not required, so a cluster that has lost its majority still serves stale reads.
+//! [`START_WINDOW`]. Later, it is outdated while it lacks a revision that was reported [`LAG_MAX`] ago.
+//!
+//! A node that [is cut off](is_cut_off) from the leader of the metadata group would not learn of a newer revision. It still serves
+//! stale reads, because they are all that a cluster without a majority has left.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,8 +14,13 @@ use tokio::time::Instant;
 /// How long a node that starts waits for the revisions of other members.
 pub(super) const START_WINDOW: Duration = Duration::from_secs(2);
 
-/// How long a node may lack a revision. A follower usually applies a change after milliseconds, or after an election.
+/// How long a node may lack a revision, or word from the leader. A follower usually applies a change after milliseconds, or after an election.
 const LAG_MAX: Duration = Duration::from_secs(10);
+
+/// Returns whether a node counts as cut off after this time without word from the leader of group 0. A restart gives it no more time.
+pub(super) fn is_cut_off(silence: Option<Duration>) -> bool {
+    silence.is_none_or(|silence| silence >= LAG_MAX)
+}
 
 /// What the node knows at one moment.
 #[derive(Debug, Clone, Copy)]
@@ -85,6 +92,12 @@ mod tests {
                 lag.update(Revisions { own, newest, is_complete }, started + Duration::from_secs(seconds));
             assert_eq!(why.is_none(), serves, "{step:?}: {why:?}");
         }
+    }
+
+    #[test]
+    fn a_node_is_cut_off_until_its_first_word_and_after_ten_seconds_without_one() {
+        let silences = [None, Some(0), Some(9), Some(10)].map(|seconds| seconds.map(Duration::from_secs));
+        assert_eq!(silences.map(is_cut_off), [true, false, false, true]);
     }
 
     #[test]

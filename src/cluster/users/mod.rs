@@ -1,7 +1,7 @@
 //! Publishes the tokens of all users, and changes users.
 //!
-//! Each node uses its own copy of group 0, so it accepts tokens with or without a leader. A change is complete when all
-//! reachable nodes have applied it. A node whose copy is outdated serves no users: see [`lag`].
+//! Each node uses its own copy of group 0, so a call needs no leader to check its token. A change is complete when all
+//! reachable nodes have applied it. A node whose copy is or may be outdated restricts its users: see [`lag`].
 
 mod declared;
 pub mod expiry;
@@ -32,6 +32,9 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before a node is asked again whether it has applied a change. Followers usually apply it after the next
 /// heartbeat. A node that lacks a change checks its own users at the same interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How often the leader of group 0 renews its word, and each node checks the age of the last one.
+const CONTACT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The action of a declaration. The audit log gets a more detailed one for each user that changes.
 const APPLY: &str = "user apply";
@@ -73,6 +76,7 @@ pub(crate) async fn run(users: Weak<UserDirectory>, mut lag: Lag, mut is_review_
         if strong.publish_users(&mut lag) && std::mem::take(&mut is_review_due) {
             strong.list_users_for_review();
         }
+        let is_waiting = lag.is_waiting() || lag::is_cut_off(strong.transport.leader_contact().silence());
         drop(strong);
         let state_changed = async {
             if let Some(states) = &mut states
@@ -89,7 +93,7 @@ pub(crate) async fn run(users: Weak<UserDirectory>, mut lag: Lag, mut is_review_
             _ = local_members.changed() => {}
             _ = reported.changed() => {}
             _ = removed.changed() => {}
-            () = sleep(POLL_INTERVAL), if lag.is_waiting() => {}
+            () = sleep(if is_waiting { POLL_INTERVAL } else { CONTACT_INTERVAL }) => {}
         }
     }
 }
@@ -120,6 +124,10 @@ impl UserDirectory {
             // A node that joins receives the whole history of the users, including those that were removed since.
             *lag = Lag::new(Instant::now());
         }
+        let contact = self.transport.leader_contact();
+        if let Some(age) = local_member.as_ref().and_then(|me| me.meta.status().quorum_acked) {
+            contact.confirm(age);
+        }
         // Read this before the revisions, because a member counts as reached once its revision was reported.
         let is_complete = local_member.is_some_and(|me| {
             let reached = self.transport.reached().borrow().clone();
@@ -135,10 +143,19 @@ impl UserDirectory {
         };
         // Open nodes don't check tokens.
         let outdated = outdated.filter(|_| self.is_secured);
+        let is_cut_off = self.is_secured && outdated.is_none() && lag::is_cut_off(contact.silence());
+        let cut_off = is_cut_off.then(|| {
+            format!(
+                "node \"{}\" serves users only stale reads: it has no word from a leader of the metadata group, so it \
+                 can't know whether a token was revoked",
+                self.view.name()
+            )
+        });
         let (is_current, published) = (outdated.is_none(), self.tokens.borrow().clone());
-        if (published.users(), &published.outdated) != (&state.users, &outdated) {
+        if (published.users(), &published.outdated, &published.cut_off) != (&state.users, &outdated, &cut_off) {
             let mut index = TokenIndex::new(state.users.clone());
             index.outdated = outdated;
+            index.cut_off = cut_off;
             self.transport.users_revision().set_own(own);
             self.tokens.send_replace(Arc::new(index));
         }

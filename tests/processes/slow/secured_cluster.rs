@@ -93,16 +93,16 @@ async fn a_secret_is_replaced_without_a_failed_write() {
         cluster.nodes.iter_mut().for_each(|node| node.connect_over_tls(&files[0]));
     }
     put(&thief, "k", "v").await.unwrap_err();
-    check_warning_of_isolated_node(&mut cluster).await;
+    check_isolated_node(&mut cluster).await;
 }
 
-/// Kills all nodes but one. The survivor no longer learns of revoked tokens, and must report this.
-async fn check_warning_of_isolated_node(cluster: &mut Cluster) {
+/// Kills all nodes but one. The survivor no longer learns of revoked tokens, and must restrict its users.
+async fn check_isolated_node(cluster: &mut Cluster) {
     cluster.nodes[1..].iter_mut().for_each(process::Daemon::kill);
     let started = Instant::now();
     loop {
         let (status, problems) = cluster.nodes[0].http("/readyz").await;
-        if status == 503 && problems.contains("this node may accept revoked tokens") {
+        if status == 503 && problems.contains("serves users only stale reads") {
             return;
         }
         assert!(started.elapsed() < WAIT_MAX, "{problems}\n{}", cluster.nodes[0].log());

@@ -3198,6 +3198,19 @@ pub struct Frame {
     /// Only in the classes for control messages and probes.
     #[prost(message, optional, tag = "5")]
     pub impairment: ::core::option::Option<Impairment>,
+    /// Only in the classes for control messages and probes.
+    #[prost(message, optional, tag = "6")]
+    pub leader_word: ::core::option::Option<LeaderWord>,
+}
+/// What the sender knows at first hand about the leader of the metadata group.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaderWord {
+    /// The time since a majority has confirmed the leader. Not set if the sender has had no word from a leader.
+    #[prost(uint32, optional, tag = "1")]
+    pub age_ms: ::core::option::Option<u32>,
+    /// False if the sender itself is that leader.
+    #[prost(bool, tag = "2")]
+    pub is_passed_on: bool,
 }
 /// How badly a node does its work. Each level stands for four times the delay of the one below it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5775,7 +5788,7 @@ pub struct RevokeTokenRequest {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeUserResponse {
     /// Names of the nodes that have not applied the change within two seconds. They continue to use the previous users,
-    /// rules and tokens until they can reach the cluster again.
+    /// rules and tokens for up to 10 seconds, and for stale reads until they can reach the cluster again.
     #[prost(string, repeated, tag = "1")]
     pub outdated_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The value of RUSHKV_URL for clients, without a token: rushkv://HOST:PORT,HOST:PORT/?ca=HASH. Empty if the node does

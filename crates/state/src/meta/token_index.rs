@@ -14,6 +14,8 @@ pub struct TokenIndex {
     entries: Vec<Entry>,
     /// Why the node must not rely on these users, if that is so. It then serves no users.
     pub outdated: Option<String>,
+    /// Why the node can't know whether these users are current, if that is so. It then serves them only stale reads.
+    pub cut_off: Option<String>,
 }
 
 #[derive(Debug)]
@@ -51,7 +53,7 @@ impl TokenIndex {
             .map(|(user, token)| Entry { start: token.hash.start(), token: *token, user: user.clone() })
             .collect();
         entries.sort_unstable_by_key(|entry| entry.start);
-        TokenIndex { users, entries, outdated: None }
+        TokenIndex { users, entries, outdated: None, cut_off: None }
     }
 
     pub fn users(&self) -> &Users {

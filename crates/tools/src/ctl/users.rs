@@ -132,7 +132,8 @@ fn generate(expires_in: Option<Duration>) -> Result<(Token, v1::NewToken), Fault
 pub(super) fn report(outdated_nodes: &[String], printer: &mut Printer) {
     if !outdated_nodes.is_empty() {
         printer.message(&format!(
-            "warning: {} can't be reached, and may accept the previous tokens and rules until the connection is back",
+            "warning: {} can't be reached, and may accept the previous tokens and rules for 10 seconds, and for stale reads \
+             until the connection is back",
             outdated_nodes.join(", ")
         ));
     }
