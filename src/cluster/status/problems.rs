@@ -303,14 +303,12 @@ impl ClusterStatus {
             problems.push(Problem::new(kinds::NO_CLUSTER, message));
             return problems;
         }
-        if let Some(why) = &self.tokens.borrow().outdated {
+        let tokens = self.tokens.borrow().clone();
+        if let Some(why) = tokens.outdated.as_ref().or(tokens.cut_off.as_ref()) {
             problems.push(Problem::new(kinds::USERS_OUTDATED, why));
         }
         if local_member.meta.status().live_leader().is_none() {
-            let mut message = "the metadata group (group 0) has no leader".to_string();
-            if self.security.tls().is_some() {
-                message += "; if it is cut off from the other nodes, this node may accept revoked tokens";
-            }
+            let message = "the metadata group (group 0) has no leader";
             problems.push(Problem::new(kinds::GROUP0_WITHOUT_LEADER, message));
         }
         for (id, replica) in self.replicas.all() {
