@@ -128,6 +128,7 @@ const HOMES: &[(&str, &[&str])] = &[
             "crates/protocol/src/partitioning.rs",
             "crates/tools/src/cli/",
             "crates/state/src/placement/",
+            "crates/state/src/meta/declared.rs",
             "src/api/",
             "crates/storage/src/",
             "crates/raft/src/network/client.rs",

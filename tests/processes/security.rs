@@ -335,4 +335,15 @@ async fn declared_users_are_applied_with_the_secret_and_only_once() {
     second.get("k").await.unwrap();
     let (_, audit) = ctl(node, &["audit", "--secret-file", secret.to_str().unwrap()]);
     assert_eq!(audit.matches("user apply").count(), 3, "{audit}");
+
+    assert!(ctl(node, &["user", "allow", "second", "--none", "--secret-file", secret.to_str().unwrap()]).0);
+    let (is_ok, output) = apply(&secret, &[]);
+    assert!(is_ok && output.contains("second has lost rights by hand"), "{output}");
+    assert_eq!(second.get("k").await.unwrap_err().reason, Reason::PermissionDenied);
+    assert!(apply(&secret, &["--force"]).0);
+    std::fs::write(&file, "[users]").unwrap();
+    let (is_ok, output) = apply(&secret, &["--prune"]);
+    assert!(!is_ok && output.contains("--prune-count 1"), "{output}");
+    second.get("k").await.unwrap();
+    assert!(apply(&secret, &["--prune", "--prune-count=1"]).0);
 }

@@ -587,7 +587,15 @@ impl Authenticator {
             Ok(login) => {
                 let (authenticator, share) = (self.clone(), share(&login.user.name)?);
                 let (outdated, cut_off) = (index.outdated.clone(), index.cut_off.clone());
-                return Ok(Arc::new(Session { authenticator, client, share, login, outdated, cut_off, tokens }));
+                return Ok(Arc::new(Session {
+                    authenticator,
+                    client,
+                    share,
+                    login,
+                    outdated,
+                    cut_off,
+                    tokens,
+                }));
             }
             Err(error) => error,
         };

@@ -105,13 +105,14 @@ impl Users for NodeService {
         request: Request<v1::ApplyUsersRequest>,
     ) -> RpcResult<v1::ApplyUsersResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
-        let v1::ApplyUsersRequest { users, prune, dry_run, quotas } = request.into_inner();
+        let v1::ApplyUsersRequest { users, prune, dry_run, quotas, force, prune_count } =
+            request.into_inner();
         let users = declared_users(users, unix_ms()).map_err(|error| to_status(&error))?;
         let quotas = quotas
             .map(|declared| quota_limits(declared.quotas))
             .transpose()
             .map_err(|error| to_status(&error))?;
-        let declaration = Declaration { users, quotas, prune };
+        let declaration = Declaration { users, quotas, prune, prune_count, force };
         respond(limit.write(self.node.users.apply_users(&declaration, dry_run, &by, limit.node)).await)
     }
 

@@ -161,7 +161,8 @@ async fn a_node_that_is_cut_off_serves_users_only_stale_reads() {
             kv.batch_get(with_token(batch, &token)).await.err(),
             kv.scan(with_token(scan, &token)).await.err(),
         ];
-        let is_refused = |error: Option<Status>| error.is_some_and(|status| status.code() == Code::Unavailable);
+        let is_refused =
+            |error: Option<Status>| error.is_some_and(|status| status.code() == Code::Unavailable);
         assert_eq!(errors.map(is_refused), [!is_served; 3]);
     }
     cluster.info(with_token(v1::InfoRequest {}, &token)).await.unwrap();

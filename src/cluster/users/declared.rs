@@ -2,10 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rushkv_base::version::VERSION_3;
 use rushkv_protocol::units::show_size;
 
+use super::restrictions::{History, STAYS_RESTRICTED};
 use crate::limits::TOKENS_PER_USER_MAX;
-use crate::meta::{ANONYMOUS, Actor, AuditEntry, QuotaLimits, QuotaUpdate, Token, User, UserUpdate, Users};
+use crate::meta::{
+    ANONYMOUS, Actor, AuditEntry, Command, LastDeclared, QuotaLimits, QuotaUpdate, Token, User, UserUpdate,
+    Users,
+};
 use crate::proto::v1;
 
 /// The users and quotas that an operator wants.
@@ -17,6 +22,10 @@ pub struct Declaration {
     pub quotas: Option<QuotaLimits>,
     /// Whether to remove all others.
     pub prune: bool,
+    /// How many users the operator expects `prune` to remove.
+    pub prune_count: Option<u32>,
+    /// Whether to undo the restrictions that were made by hand.
+    pub force: bool,
 }
 
 /// What has to change.
@@ -30,10 +39,21 @@ pub struct Plan {
     pub undeclared: Vec<String>,
     /// Where the result will differ from the declaration.
     pub warnings: Vec<String>,
+    /// What the cluster has to remember for the next declaration, if that changes.
+    pub declared: Option<LastDeclared>,
+    /// Why the plan must not be carried out.
+    pub obstacle: Option<String>,
 }
 
+/// The end of each warning about a restriction that stays.
+const UNDO: &str = "to undo this, change its entry in the file, or run rushkvctl user apply --force";
+
+/// How many users a refusal names.
+const NAMED_MAX: usize = 10;
+
 /// Plans the updates. `now` is in milliseconds since the Unix epoch.
-pub fn plan(current: &Users, Declaration { users, quotas, prune }: &Declaration, now: u64) -> Plan {
+pub fn plan(current: &Users, history: History<'_>, declaration: &Declaration, now: u64) -> Plan {
+    let Declaration { users, prune, force, .. } = declaration;
     let mut plan = Plan::default();
     let known = by_hash(current.tokens());
     let declared = by_hash(users.iter().flat_map(|user| &user.tokens));
@@ -58,6 +78,24 @@ pub fn plan(current: &Users, Declaration { users, quotas, prune }: &Declaration,
         if stays_removed {
             continue;
         }
+        let has_declared_token = old.is_some_and(|old| old.tokens.iter().any(|token| token.is_declared));
+        let is_adopted = !user.tokens.is_empty() && dead.is_empty() && !has_declared_token;
+        let is_restricted = !force && history.keeps_rules(user, old, is_adopted);
+        let stays_restricted = is_restricted && old.is_some_and(|old| !old.rules.include(&user.rules));
+        let user = &match old {
+            // A user with tokens stays removed because these are revoked. New ones bring it back.
+            None if is_restricted && user.tokens.is_empty() => {
+                plan.warnings.push(format!("the user {name} was removed by hand, and is not added; {UNDO}"));
+                continue;
+            }
+            Some(old) if stays_restricted => {
+                plan.warnings.push(format!(
+                    "the user {name} has lost rights by hand, and does not get them back; {UNDO}"
+                ));
+                User { rules: old.rules.common(&user.rules), ..user.clone() }
+            }
+            _ => user.clone(),
+        };
         if let Some(old) = old.filter(|_| !dead.is_empty() || !expiring.is_empty()) {
             // The declaration is older than a rotation, so it lacks the replacement that the clients use. While all of its tokens
             // work, leaving one out still revokes that.
@@ -86,28 +124,52 @@ pub fn plan(current: &Users, Declaration { users, quotas, prune }: &Declaration,
         tokens.sort_by_key(|token| token.created_at);
         let new = User { tokens, ..user.clone() };
         let differences = differences(old, &new);
-        plan.add(name, Some(new), differences);
+        plan.add(name, Some(new), differences, stays_restricted);
     }
     let names: BTreeSet<&String> = users.iter().map(|user| &user.name).collect();
     for name in current.by_name.keys().filter(|name| !names.contains(name)) {
         match prune {
-            true => plan.add(name, None, vec![("remove user", String::new())]),
+            true => plan.add(name, None, vec![("remove user", String::new())], false),
             false => plan.undeclared.push(name.clone()),
         }
     }
-    if let Some(quotas) = quotas {
-        let pruned = current.quotas.keys().filter(|prefix| *prune && !quotas.contains_key(*prefix));
-        for prefix in quotas.keys().chain(pruned) {
-            if let Some(old) = current.quotas.get(prefix).filter(|old| quotas.get(prefix) > Some(*old)) {
-                plan.warnings.push(format!("the quota of {prefix}* was only {}", show_size(*old)));
-            }
-            plan.set_quota(
-                current,
-                QuotaUpdate { prefix: prefix.clone(), limit: quotas.get(prefix).copied() },
-            );
-        }
-    }
+    plan.declare_quotas(current, history, declaration);
+    plan.obstacle = check_pruning(current, &plan, declaration).err();
+    plan.declared = Some(remembered(current, declaration)).filter(|new| new != history.last);
     plan
+}
+
+/// A wrong or truncated file would remove most users, and their tokens can't be brought back.
+fn check_pruning(current: &Users, plan: &Plan, declaration: &Declaration) -> Result<(), String> {
+    let removals = plan.updates.iter().filter(|update| update.user.is_none());
+    let names = Vec::from_iter(removals.map(|update| update.name.as_str()));
+    let (count, present) = (names.len(), current.by_name.len());
+    let is_expected = match declaration.prune_count {
+        Some(expected) => count == 0 || count == expected as usize,
+        // Replacing the only user is no sign of a mistake.
+        None => count * 2 <= present || (count == 1 && !declaration.users.is_empty()),
+    };
+    if is_expected {
+        return Ok(());
+    }
+    let more = if count > NAMED_MAX { ", ..." } else { "" };
+    Err(format!(
+        "--prune would remove {count} of {present} users, and revoke their tokens for good: {}{more}; if this is the right file, \
+         remove them with rushkvctl user remove, or confirm with --prune-count {count}",
+        names[..count.min(NAMED_MAX)].join(", ")
+    ))
+}
+
+/// Returns the entries of this declaration, and those of others whose users and quotas remain.
+fn remembered(current: &Users, Declaration { users, quotas, prune, .. }: &Declaration) -> LastDeclared {
+    let mut last = LastDeclared::clone(&current.last_declared);
+    last.rules.retain(|name, _| !prune && (name == ANONYMOUS || current.by_name.contains_key(name)));
+    last.rules.extend(users.iter().map(|user| (user.name.clone(), LastDeclared::fingerprint(&user.rules))));
+    if let Some(quotas) = quotas {
+        last.quotas.retain(|prefix, _| !prune && current.quotas.contains_key(prefix));
+        last.quotas.extend(quotas.clone());
+    }
+    last
 }
 
 fn gains_rules(old: Option<&User>, new: &User) -> bool {
@@ -158,6 +220,35 @@ impl Plan {
         self.quotas.push(update);
     }
 
+    fn declare_quotas(&mut self, current: &Users, history: History<'_>, declaration: &Declaration) {
+        let Declaration { quotas: Some(quotas), prune, force, .. } = declaration else { return };
+        for (prefix, limit) in quotas {
+            if let Some(old) = current.quotas.get(prefix).filter(|old| limit > *old) {
+                let old = show_size(*old);
+                if !force && history.keeps_quota(prefix, *limit) {
+                    self.warnings
+                        .push(format!("the quota of {prefix}* was lowered by hand, and stays {old}; {UNDO}"));
+                    continue;
+                }
+                self.warnings.push(format!("the quota of {prefix}* was only {old}"));
+            }
+            self.set_quota(current, QuotaUpdate { prefix: prefix.clone(), limit: Some(*limit) });
+        }
+        for prefix in current.quotas.keys().filter(|prefix| *prune && !quotas.contains_key(*prefix)) {
+            self.set_quota(current, QuotaUpdate { prefix: prefix.clone(), limit: None });
+        }
+    }
+
+    /// Returns the command for users with this revision. It never needs a newer cluster version than `version`, because an apply
+    /// follows each upgrade of the chart, and must not end the time in which that can be rolled back.
+    pub fn command(&self, revision: u64, version: u32) -> Command {
+        let (updates, quotas) = (self.updates.clone(), self.quotas.clone());
+        match self.declared.clone().filter(|_| version >= VERSION_3) {
+            Some(declared) => Command::DeclareUsers { revision, updates, quotas, declared },
+            None => Command::UpdateUsers { revision, updates, quotas },
+        }
+    }
+
     /// Adds `kept` to the declared tokens of a user. If that makes too many, expired and then new ones give way.
     fn keep_tokens(&mut self, old: &User, tokens: &mut Vec<Token>, kept: Vec<Token>, now: u64) {
         let name = &old.name;
@@ -178,7 +269,7 @@ impl Plan {
         }
     }
 
-    fn add(&mut self, name: &str, user: Option<User>, differences: Vec<Difference>) {
+    fn add(&mut self, name: &str, user: Option<User>, differences: Vec<Difference>, stays_restricted: bool) {
         if differences.is_empty() {
             return;
         }
@@ -188,7 +279,8 @@ impl Plan {
             .collect();
         // A long entry is truncated. Rules for keys must not push new tokens or the rule `admin` out of it.
         texts.sort_by_key(|text| text.matches(' ').count() > 2);
-        let text = format!("user apply {name}: {}", texts.join("; "));
+        let note = if stays_restricted { STAYS_RESTRICTED } else { "" };
+        let text = format!("user apply {name}: {note}{}", texts.join("; "));
         let action = AuditEntry::new(0, Actor::named(name), &text).action;
         self.updates.push(UserUpdate { name: name.into(), user, action });
         self.differences.extend(differences.into_iter().map(|(action, subject)| v1::UserDifference {
@@ -205,7 +297,7 @@ mod tests {
 
     use super::*;
     use crate::access::{Rule, Rules};
-    use crate::meta::{Command, State, UserChange};
+    use crate::meta::{FIRST_VERSION, State, UserChange};
 
     const NOW: u64 = 100;
 
@@ -221,7 +313,13 @@ mod tests {
     }
 
     fn plan(users: &Users, declared: &[User], prune: bool) -> Plan {
-        super::plan(users, &Declaration { users: declared.to_vec(), quotas: None, prune }, NOW)
+        forced(users, Declaration { users: declared.to_vec(), prune, ..Declaration::default() })
+    }
+
+    /// Plans without regard to restrictions.
+    fn forced(users: &Users, declaration: Declaration) -> Plan {
+        let history = History { last: &users.last_declared, audit_log: &Default::default() };
+        super::plan(users, history, &Declaration { force: true, ..declaration }, NOW)
     }
 
     /// Applies a declaration, checks that a second run changes nothing, and returns the texts for the audit log.
@@ -263,7 +361,7 @@ mod tests {
         for change in [rotation(20), rotation(NOW - 1), rotation(NOW + 1), revocation, UserChange::Remove] {
             let mut state = State::default();
             state.cluster_id = "id".into();
-            state.version = crate::meta::FIRST_VERSION;
+            state.version = FIRST_VERSION;
             apply(&mut state.users, &declared, false);
             state.apply(Command::ChangeUser { name: "app".into(), change: change.clone() }).unwrap();
             let Plan { updates, warnings, .. } = plan(&state.users, &declared, true);
@@ -331,10 +429,10 @@ mod tests {
         let declaration = Declaration {
             users: vec![user(ANONYMOUS, &["read *"], &[], 10)],
             quotas: Some([("a/".into(), 2)].into()),
-            prune: false,
+            ..Declaration::default()
         };
         assert_eq!(
-            super::plan(&users, &declaration, NOW).warnings,
+            forced(&users, declaration).warnings,
             ["clients without a token get more rules", "the quota of a/* was only 1B"]
         );
     }
@@ -346,7 +444,7 @@ mod tests {
             ..Users::default()
         };
         let actions = |quotas, prune| -> Vec<String> {
-            let plan = super::plan(&users, &Declaration { users: Vec::new(), quotas, prune }, NOW);
+            let plan = forced(&users, Declaration { quotas, prune, ..Declaration::default() });
             plan.differences.into_iter().map(|difference| difference.action).collect()
         };
         assert_eq!(actions(None, true), [""; 0]);
@@ -370,6 +468,141 @@ mod tests {
         );
         assert_eq!(users, before);
         assert_eq!(apply(&mut users, &renamed, true)[1], "user apply old: remove user");
+    }
+
+    #[test]
+    fn pruning_most_users_needs_their_number() {
+        let all = [1, 2, 3, 4].map(|id| user(&format!("user{id}"), &["monitor"], &[id], 10));
+        let mut users = Users::default();
+        apply(&mut users, &all, false);
+        let obstacle = |kept: usize, prune_count| {
+            let declared = all[..kept].to_vec();
+            forced(
+                &users,
+                Declaration { users: declared, prune: true, prune_count, ..Declaration::default() },
+            )
+            .obstacle
+        };
+        assert_eq!([obstacle(2, None), obstacle(1, Some(3)), obstacle(4, Some(3))], [None, None, None]);
+        assert!(
+            obstacle(1, None)
+                .unwrap()
+                .contains("3 of 4 users, and revoke their tokens for good: user2, user3")
+        );
+        assert!(obstacle(0, Some(3)).unwrap().ends_with("--prune-count 4"));
+    }
+
+    /// A cluster that audits its changes, and a file with two users and a quota.
+    struct Automation {
+        state: State,
+        file: Declaration,
+    }
+
+    impl Automation {
+        fn new(version: u32) -> Automation {
+            let mut state = State::default();
+            state.cluster_id = "id".into();
+            state.version = version;
+            let users =
+                vec![user("app", &["read,write a/*"], &[1], 10), user(ANONYMOUS, &["read p/*"], &[], 10)];
+            let file =
+                Declaration { users, quotas: Some([("a/".into(), 10)].into()), ..Declaration::default() };
+            let mut automation = Automation { state, file };
+            assert_eq!(
+                automation.apply(),
+                ["add user", "add rule", "add token", "add user", "add rule", "add quota"]
+            );
+            automation
+        }
+
+        /// Applies a command twice, as after a lost response.
+        fn run(&mut self, action: &str, command: Command) {
+            let entry = AuditEntry::new(NOW, Actor::local(0), action);
+            let command = Command::Audited { entry, command: Box::new(command) };
+            let response = self.state.apply(command.clone()).unwrap();
+            assert_eq!(self.state.apply(command), Ok(response));
+        }
+
+        fn change(&mut self, name: &str, change: UserChange) {
+            self.run(&change.describe(name), Command::ChangeUser { name: name.into(), change });
+        }
+
+        fn allow(&mut self, rules: &[&str]) {
+            self.change("app", UserChange::SetRules(user("app", rules, &[], 0).rules));
+        }
+
+        fn restrict_all(&mut self) {
+            self.allow(&["read a/*"]);
+            self.change(ANONYMOUS, UserChange::Remove);
+            let quotas = vec![QuotaUpdate { prefix: "a/".into(), limit: Some(1) }];
+            self.run(
+                "",
+                Command::UpdateUsers { revision: self.state.users.revision, updates: Vec::new(), quotas },
+            );
+        }
+
+        /// Applies the file, and returns what has changed.
+        fn apply(&mut self) -> Vec<String> {
+            let State { users, audit_log, version, .. } = &self.state;
+            let plan = super::plan(users, History { last: &users.last_declared, audit_log }, &self.file, NOW);
+            self.run("user apply", plan.command(users.revision, *version));
+            plan.differences.into_iter().map(|difference| difference.action).collect()
+        }
+    }
+
+    #[test]
+    fn an_unchanged_file_undoes_no_restriction() {
+        for (before, after) in
+            [(FIRST_VERSION, FIRST_VERSION), (FIRST_VERSION, VERSION_3), (VERSION_3, VERSION_3)]
+        {
+            let mut automation = Automation::new(before);
+            automation.restrict_all();
+            automation.state.version = after;
+            assert_eq!(automation.apply(), [""; 0]);
+            automation.file.users[0] = user("app", &["write,read a/*"], &[1, 2], 20);
+            assert_eq!(automation.apply(), ["add token"]);
+            if after == VERSION_3 {
+                automation.state.audit_log.clear();
+            }
+            assert_eq!(automation.apply(), [""; 0]);
+            automation.file.force = true;
+            assert_eq!(
+                automation.apply(),
+                ["add rule", "remove rule", "add user", "add rule", "raise quota"]
+            );
+        }
+    }
+
+    #[test]
+    fn an_edit_of_the_file_takes_effect() {
+        for (version, is_restricted) in [(FIRST_VERSION, false), (VERSION_3, false), (VERSION_3, true)] {
+            let mut automation = Automation::new(version);
+            if is_restricted {
+                automation.restrict_all();
+            }
+            automation.file.users =
+                vec![user("app", &["read,write *"], &[1], 20), user(ANONYMOUS, &["read *"], &[], 20)];
+            automation.file.quotas = Some([("a/".into(), 20)].into());
+            automation.apply();
+            let Users { by_name, quotas, .. } = &automation.state.users;
+            assert!(automation.file.users.iter().all(|user| by_name[&user.name].rules == user.rules));
+            assert_eq!(quotas["a/"], 20);
+        }
+    }
+
+    #[test]
+    fn an_unchanged_file_still_takes_away_what_it_lacks() {
+        for version in [FIRST_VERSION, VERSION_3] {
+            let mut automation = Automation::new(version);
+            for (by_hand, left) in
+                [(["read,write *", "admin"], "read,write a/*"), (["read *", "admin"], "read a/*")]
+            {
+                automation.allow(&by_hand);
+                automation.apply();
+                assert_eq!(automation.state.users.by_name["app"].rules, user("app", &[left], &[], 0).rules);
+                assert_eq!(automation.apply(), [""; 0]);
+            }
+        }
     }
 
     #[test]

@@ -6,11 +6,13 @@
 mod declared;
 pub mod expiry;
 pub mod lag;
+mod restrictions;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use rushkv_protocol::rpc::HAS_HINT;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -25,6 +27,7 @@ use crate::types::NodeId;
 pub use declared::Declaration;
 use declared::Plan;
 use lag::{Lag, Revisions};
+use restrictions::History;
 
 /// How long a change waits for the nodes to apply it.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -152,7 +155,8 @@ impl UserDirectory {
             )
         });
         let (is_current, published) = (outdated.is_none(), self.tokens.borrow().clone());
-        if (published.users(), &published.outdated, &published.cut_off) != (&state.users, &outdated, &cut_off) {
+        if (published.users(), &published.outdated, &published.cut_off) != (&state.users, &outdated, &cut_off)
+        {
             let mut index = TokenIndex::new(state.users.clone());
             index.outdated = outdated;
             index.cut_off = cut_off;
@@ -228,14 +232,9 @@ impl UserDirectory {
         {
             warnings.push("the new token stays valid after the one that you are using has expired".into());
         }
-        // This user has no token that would show whether it is declared.
-        if name == meta::ANONYMOUS && matches!(change, UserChange::SetRules(_) | UserChange::Remove) {
-            warnings
-                .push(format!("if a file declares {name}, change it, too, or user apply restores its rules"));
-        }
         let advice = match change {
             UserChange::SetRules(_) | UserChange::AddRules(_) => {
-                "change it, too, or user apply restores its rules"
+                "user apply takes away all rights that the file lacks"
             }
             UserChange::AddToken { .. } => "declare the new token there, or user apply may revoke it",
             UserChange::Add { .. } | UserChange::Remove | UserChange::RevokeToken(_) => return warnings,
@@ -256,7 +255,7 @@ impl UserDirectory {
     ///
     /// # Errors
     /// Returns [`Reason::InvalidArgument`] if a user is invalid, and [`Reason::ClusterRefused`] if a token would belong
-    /// to two users, or if there would be too many users or quotas.
+    /// to two users, if there would be too many users or quotas, or if an unexpected number of users would be removed.
     pub async fn apply_users(
         &self,
         declaration: &Declaration,
@@ -264,7 +263,10 @@ impl UserDirectory {
         by: &Actor,
         deadline: Instant,
     ) -> Result<v1::ApplyUsersResponse> {
-        self.update(&|users| declared::plan(users, declaration, unix_ms()), dry_run, by, deadline).await
+        let plan = |meta::State { users, audit_log, .. }: &meta::State| {
+            declared::plan(users, History { last: &users.last_declared, audit_log }, declaration, unix_ms())
+        };
+        self.update(&plan, dry_run, by, deadline).await
     }
 
     /// Like [`UserDirectory::apply_users`], for one quota.
@@ -274,9 +276,9 @@ impl UserDirectory {
         by: &Actor,
         deadline: Instant,
     ) -> Result<v1::SetQuotaResponse> {
-        let plan = |users: &meta::Users| {
+        let plan = |state: &meta::State| {
             let mut plan = Plan::default();
-            plan.set_quota(users, update.clone());
+            plan.set_quota(&state.users, update.clone());
             plan
         };
         let applied = self.update(&plan, false, by, deadline).await?;
@@ -288,20 +290,28 @@ impl UserDirectory {
 
     async fn update(
         &self,
-        plan: &(dyn Fn(&meta::Users) -> Plan + Sync),
+        plan: &(dyn Fn(&meta::State) -> Plan + Sync),
         dry_run: bool,
         by: &Actor,
         deadline: Instant,
     ) -> Result<v1::ApplyUsersResponse> {
         let _call = self.router.leaders.enter()?;
         loop {
-            let mut users = self.current_users(by, deadline).await?;
-            let revision = users.revision;
-            let Plan { updates, quotas, differences, undeclared, warnings } = plan(&users);
-            let command =
-                meta::Command::UpdateUsers { revision, updates: updates.clone(), quotas: quotas.clone() };
+            let state = self.current_state(by, deadline).await?;
+            let mut users = state.users.clone();
+            let plan = plan(&state);
+            let command = plan.command(users.revision, state.version);
+            let Plan { updates, quotas, differences, undeclared, mut warnings, obstacle, .. } = plan;
             meta::check_bounds(&command).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
-            users.update(revision, updates, quotas).map_err(|why| Error::new(Reason::ClusterRefused, why))?;
+            users
+                .update(users.revision, updates, quotas)
+                .map_err(|why| Error::new(Reason::ClusterRefused, why))?;
+            match obstacle {
+                Some(why) if !dry_run => {
+                    return Err(Error::new(Reason::ClusterRefused, why).with(HAS_HINT, true));
+                }
+                obstacle => warnings.extend(obstacle),
+            }
             let mut response = v1::ApplyUsersResponse {
                 differences,
                 undeclared_users: undeclared,
@@ -324,8 +334,8 @@ impl UserDirectory {
         }
     }
 
-    /// Returns the users with all changes that were complete before the call. This node's own copy may lag.
-    async fn current_users(&self, by: &Actor, deadline: Instant) -> Result<meta::Users> {
+    /// Returns the state with all changes to users that were complete before the call. This node's own copy may lag.
+    async fn current_state(&self, by: &Actor, deadline: Instant) -> Result<Arc<meta::State>> {
         let read = meta::Command::UpdateUsers { revision: 0, updates: Vec::new(), quotas: Vec::new() };
         // The command changes nothing, so its outcome does not matter to the caller.
         let revision = self.propose(by, APPLY, read, deadline).await.map_err(|error| match error.reason {
@@ -333,9 +343,12 @@ impl UserDirectory {
             _ => error,
         })?;
         let mut tokens = self.tokens.subscribe();
-        match timeout_at(deadline, tokens.wait_for(|index| index.users().revision >= revision)).await {
-            Ok(Ok(index)) => Ok(index.users().clone()),
-            _ => Err(Error::new(
+        let applied = tokens.wait_for(|index| index.users().revision >= revision);
+        let has_applied = matches!(timeout_at(deadline, applied).await, Ok(Ok(_)));
+        // The tokens are published from this state, so it is at least as new.
+        match self.view.local_member().filter(|_| has_applied) {
+            Some(me) => Ok(me.state.borrow().clone()),
+            None => Err(Error::new(
                 Reason::Unavailable,
                 "this node has not applied the latest users yet; try again",
             )),

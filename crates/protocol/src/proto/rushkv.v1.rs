@@ -5811,6 +5811,12 @@ pub struct ApplyUsersRequest {
     pub dry_run: bool,
     #[prost(message, optional, tag = "4")]
     pub quotas: ::core::option::Option<DeclaredQuotas>,
+    /// Also undo the restrictions that were made by hand. Revoked tokens stay invalid.
+    #[prost(bool, tag = "5")]
+    pub force: bool,
+    /// The number of users that prune removes. The call fails if it is another one. It is required to remove most users, or all.
+    #[prost(uint32, optional, tag = "6")]
+    pub prune_count: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DeclaredQuotas {
@@ -5839,7 +5845,7 @@ pub struct ApplyUsersResponse {
     /// As in ChangeUserResponse.
     #[prost(string, repeated, tag = "3")]
     pub outdated_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Where the result differs from the declaration because of a token that was revoked or expires, for people.
+    /// Where the result differs from the declaration because of a restriction or of a token that was revoked or expires, for people.
     #[prost(string, repeated, tag = "4")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -6116,6 +6122,7 @@ pub mod users_client {
         }
         /// Makes the users match a declaration, in one step. Each declared user gets exactly its rules and its tokens.
         /// If one of these tokens was revoked or has an expiry, it stays so, and the user also keeps its other live tokens.
+        /// Rights that were taken away by hand, and quotas that were lowered, stay so until their entry in the declaration changes.
         pub async fn apply_users(
             &mut self,
             request: impl tonic::IntoRequest<super::ApplyUsersRequest>,
@@ -6229,6 +6236,7 @@ pub mod users_server {
         >;
         /// Makes the users match a declaration, in one step. Each declared user gets exactly its rules and its tokens.
         /// If one of these tokens was revoked or has an expiry, it stays so, and the user also keeps its other live tokens.
+        /// Rights that were taken away by hand, and quotas that were lowered, stay so until their entry in the declaration changes.
         async fn apply_users(
             &self,
             request: tonic::Request<super::ApplyUsersRequest>,

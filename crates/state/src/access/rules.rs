@@ -126,6 +126,16 @@ impl Rule {
         Ok(Rule { actions, prefix: Bytes::copy_from_slice(prefix) })
     }
 
+    /// Returns the rule for what both rules allow, if there is anything.
+    fn common(&self, other: &Rule) -> Option<Rule> {
+        let (short, long) =
+            if self.prefix.len() <= other.prefix.len() { (self, other) } else { (other, self) };
+        let actions =
+            Vec::from_iter(self.actions.iter().copied().filter(|action| other.actions.contains(action)));
+        (!actions.is_empty() && long.prefix.starts_with(&short.prefix))
+            .then(|| Rule { actions, prefix: long.prefix.clone() })
+    }
+
     /// Returns the text of the rule.
     pub fn text(&self) -> Vec<u8> {
         let names = NAMES.iter().filter(|(_, action)| self.actions.contains(action)).map(|(name, _)| *name);
@@ -167,6 +177,26 @@ impl Rules {
         })
     }
 
+    /// Returns whether these rules allow all that `other` allows.
+    pub fn include(&self, other: &Rules) -> bool {
+        other.0.iter().all(|rule| rule.actions.iter().all(|action| self.allow_key(*action, &rule.prefix)))
+    }
+
+    /// Returns the rules for what both sets allow.
+    #[must_use]
+    pub fn common(&self, other: &Rules) -> Rules {
+        if other.include(self) {
+            return self.clone();
+        }
+        let mut common = Vec::new();
+        for rule in self.0.iter().flat_map(|one| other.0.iter().filter_map(|other| one.common(other))) {
+            if !common.contains(&rule) {
+                common.push(rule);
+            }
+        }
+        Rules(common)
+    }
+
     /// Returns the rules that allow an action for at least some keys.
     fn of(&self, action: Action) -> impl Iterator<Item = &Rule> {
         self.0.iter().filter(move |rule| rule.actions.contains(&action))
@@ -190,6 +220,16 @@ mod tests {
             assert!(!none.allow(action) && !none.allow_key(action, b"k"));
             assert!(!none.allow_range(action, Some(b"k"), Some(b"k")), "not even an empty range is allowed");
         }
+    }
+
+    #[test]
+    fn common_rules_allow_what_both_sets_allow() {
+        let (one, other) =
+            (rules(&["read *", "write a/b/*", "monitor,admin"]), rules(&["read,write a/*", "monitor"]));
+        let common = one.common(&other);
+        assert_eq!(common, rules(&["read a/*", "write a/b/*", "monitor"]));
+        assert!(one.include(&common) && other.include(&common));
+        assert!(!one.include(&other) && !other.include(&one));
     }
 
     #[test]

@@ -1,11 +1,16 @@
 //! The stored form of the metadata group's state and commands: a version, the [derived encoding](rushkv_base::codec::encode),
 //! and for the state a checksum. `docs/internals/formats/engine.md` describes it.
 
+use std::io;
+use std::sync::Arc;
+
+use borsh::BorshDeserialize;
 use bytes::Bytes;
 use rushkv_base::codec::{Malformed, decode, encode};
 use rushkv_raft::StateError;
 
 use super::command::{Command, CreateCluster, Response};
+use super::declared::LastDeclared;
 use super::state::State;
 use super::supported_version;
 
@@ -16,7 +21,7 @@ const VERSION: u8 = 2;
 const STATE: &str = "metadata state";
 const COMMAND: &str = "metadata command";
 
-fn decode_versioned<T: borsh::BorshDeserialize>(what: &'static str, bytes: &[u8]) -> Result<T, Malformed> {
+fn decode_versioned<T: BorshDeserialize>(what: &'static str, bytes: &[u8]) -> Result<T, Malformed> {
     match bytes.split_first() {
         Some((&VERSION, value)) => decode(what, value),
         Some((other, _)) => Err(Malformed::new(what, format!("unsupported version {other}"))),
@@ -66,6 +71,10 @@ pub fn decode_response(bytes: &[u8]) -> Result<Response, String> {
 /// Encodes the state and the log index of the command that produced it.
 pub(super) fn encode_state(state: &State, revision: u64) -> Bytes {
     let mut out = Vec::from(encode(&(VERSION, revision, state)));
+    // Below cluster version 3, this is empty, so the previous release can read the state.
+    if *state.users.last_declared != LastDeclared::default() {
+        out.extend(encode(&*state.users.last_declared));
+    }
     out.extend(crc32c::crc32c(&out).to_le_bytes());
     out.into()
 }
@@ -85,8 +94,26 @@ pub fn decode_state(bytes: Bytes) -> Result<(State, u64), StateError> {
     decode_intact(body).map_err(StateError::Unsupported)
 }
 
+/// What follows the version in a stored state.
+struct Stored {
+    revision: u64,
+    state: State,
+}
+
+impl BorshDeserialize for Stored {
+    fn deserialize_reader<R: io::Read>(input: &mut R) -> io::Result<Stored> {
+        let (revision, mut state) = <(u64, State)>::deserialize_reader(input)?;
+        let mut rest = Vec::new();
+        input.read_to_end(&mut rest)?;
+        if !rest.is_empty() {
+            state.users.last_declared = Arc::new(borsh::from_slice(&rest)?);
+        }
+        Ok(Stored { revision, state })
+    }
+}
+
 fn decode_intact(body: &[u8]) -> Result<(State, u64), Malformed> {
-    let (revision, state): (u64, State) = decode_versioned(STATE, body)?;
+    let Stored { revision, state } = decode_versioned(STATE, body)?;
     check_state(&state)?;
     Ok((state, revision))
 }

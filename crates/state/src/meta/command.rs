@@ -17,6 +17,7 @@ use rushkv_protocol::address::canonical;
 use super::FIRST_VERSION;
 use super::audit::AuditEntry;
 use super::backups::BackupCommand;
+use super::declared::LastDeclared;
 use super::group0_replica;
 use super::moves::MoveControl;
 use super::partition::{CreationState, Partition};
@@ -181,6 +182,13 @@ pub enum Command {
     /// Replaces the state. This command is never proposed: a migration writes it to the log, in place of a command whose effect has
     /// changed.
     SetState(Box<State>),
+    /// Like [`Command::UpdateUsers`], and replaces what the cluster remembers of the declarations.
+    DeclareUsers {
+        revision: u64,
+        updates: Vec<UserUpdate>,
+        quotas: Vec<QuotaUpdate>,
+        declared: LastDeclared,
+    },
 }
 
 /// Decodes the command inside the variant with the number `OUTER`. It must be a later variant, because unlimited nesting
@@ -262,6 +270,9 @@ impl State {
             Command::UpdateUsers { revision, updates, quotas } => {
                 return self.users.update(revision, updates, quotas).map(Response::Users);
             }
+            Command::DeclareUsers { revision, updates, quotas, declared } => {
+                return self.users.declare(revision, updates, quotas, declared).map(Response::Users);
+            }
             Command::SetPresence { number, from, to } => self.set_presence(number, from, to)?,
             Command::MoveReplica { partition, from, to } => self.start_move(partition, Move { from, to })?,
             Command::ChangeSetting { setting, from, to } => {
@@ -299,7 +310,8 @@ impl State {
                 };
                 // One entry would be too short for the changes to many users.
                 let actions = match &*command {
-                    Command::UpdateUsers { updates, quotas, .. } => {
+                    Command::UpdateUsers { updates, quotas, .. }
+                    | Command::DeclareUsers { updates, quotas, .. } => {
                         let of_users = updates.iter().map(|update| update.action.clone());
                         of_users.chain(quotas.iter().map(QuotaUpdate::describe)).collect()
                     }

@@ -8,14 +8,15 @@
 use rushkv_base::limits::BACKUP_TEXT_BYTES_MAX;
 use rushkv_base::limits::{
     ADDRESS_BYTES_MAX, AUDIT_ACTION_BYTES_MAX, ID_BYTES_MAX, MEMBERS_MAX, NAME_BYTES_MAX, PARTITIONS_MAX,
-    QUOTA_PREFIX_BYTES_MAX, RULES_BYTES_MAX, RULES_PER_USER_MAX, TOKENS_PER_USER_MAX,
+    QUOTA_PREFIX_BYTES_MAX, QUOTAS_MAX, RULES_BYTES_MAX, RULES_PER_USER_MAX, TOKENS_PER_USER_MAX, USERS_MAX,
 };
 
 use super::audit::{self, Actor, AuditEntry};
 use super::backups::{BackupCommand, Finding};
 use super::command::{Command, CreateCluster, Join};
+use super::declared::LastDeclared;
 use super::state::{JoinTarget, Member};
-use super::users::{ANONYMOUS, User, UserChange, UserUpdate};
+use super::users::{ANONYMOUS, QuotaUpdate, User, UserChange, UserUpdate};
 use crate::access::{Action, Rules};
 
 /// Checks the sizes and characters of a command's fields.
@@ -45,17 +46,10 @@ pub fn check_bounds(command: &Command) -> Result<(), String> {
         Command::Recover(_) => Err("a recovery cannot be proposed".into()),
         Command::SetState(_) => Err("a state cannot be proposed".into()),
         Command::ChangeUser { name, change } => check_user_change(name, change),
-        // Each update is an entry of the audit log. Beyond its size, the first ones would be gone before a node has logged them.
-        Command::UpdateUsers { updates, quotas, .. } if updates.len() + quotas.len() > audit::ENTRIES_MAX => {
-            Err(format!(
-                "the command changes {} users and quotas; the limit is {}; change them in several steps",
-                updates.len() + quotas.len(),
-                audit::ENTRIES_MAX
-            ))
-        }
-        Command::UpdateUsers { updates, quotas, .. } => {
-            updates.iter().try_for_each(check_user_update)?;
-            quotas.iter().try_for_each(|quota| check_quota_prefix(&quota.prefix))
+        Command::UpdateUsers { updates, quotas, .. } => check_updates(updates, quotas),
+        Command::DeclareUsers { updates, quotas, declared, .. } => {
+            check_updates(updates, quotas)?;
+            check_declared(declared)
         }
         Command::ChangeSetting { setting, to, .. } => match setting.check(*to) {
             Ok(_) => Ok(()),
@@ -166,6 +160,32 @@ fn check_user(user: &User) -> Result<(), String> {
         true => Err(format!("the user {} has more than {TOKENS_PER_USER_MAX} tokens", user.name)),
         false => Ok(()),
     }
+}
+
+fn check_updates(updates: &[UserUpdate], quotas: &[QuotaUpdate]) -> Result<(), String> {
+    // Each update is an entry of the audit log. Beyond its size, the first ones would be gone before a node has logged them.
+    if updates.len() + quotas.len() > audit::ENTRIES_MAX {
+        return Err(format!(
+            "the command changes {} users and quotas; the limit is {}; change them in several steps",
+            updates.len() + quotas.len(),
+            audit::ENTRIES_MAX
+        ));
+    }
+    updates.iter().try_for_each(check_user_update)?;
+    quotas.iter().try_for_each(|quota| check_quota_prefix(&quota.prefix))
+}
+
+/// The entries are those of the present users and quotas, and those of one declaration.
+fn check_declared(LastDeclared { rules, quotas }: &LastDeclared) -> Result<(), String> {
+    if rules.len() > 2 * USERS_MAX + 1 || quotas.len() > 2 * QUOTAS_MAX {
+        return Err(format!(
+            "the command remembers {} users and {} quotas, which is too many",
+            rules.len(),
+            quotas.len()
+        ));
+    }
+    rules.keys().try_for_each(|name| check_name("the user name", name))?;
+    quotas.keys().try_for_each(|prefix| check_quota_prefix(prefix))
 }
 
 fn check_user_update(UserUpdate { name, user, action }: &UserUpdate) -> Result<(), String> {

@@ -8,6 +8,7 @@ mod audit;
 mod backups;
 mod codec;
 mod command;
+mod declared;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod limits;
@@ -32,6 +33,7 @@ pub use audit::{Actor, AuditEntry};
 pub use backups::{BackupCommand, Backups, Finding, Restore, VerifiedPoint};
 pub use codec::{decode_command, decode_response, decode_state, encode_command};
 pub use command::{Command, CreateCluster, Join, Response};
+pub use declared::LastDeclared;
 pub use limits::{check_bounds, check_id, check_member};
 pub use machine::{Machine, STATE_KEY};
 pub use moves::MoveControl;

@@ -14,6 +14,7 @@ use rushkv_base::limits::{
 use rushkv_protocol::token::TokenHash;
 use rushkv_protocol::units::show_size;
 
+use super::declared::LastDeclared;
 use super::limits::check_rules;
 use super::revocations::Revocations;
 use crate::access::Rules;
@@ -24,6 +25,8 @@ pub const ANONYMOUS: &str = "anonymous";
 /// Maximum size of the rules in the description of a change. It leaves room for the user's name and a token in the
 /// audit entry.
 const DESCRIBED_RULES_BYTES_MAX: usize = AUDIT_ACTION_BYTES_MAX - NAME_BYTES_MAX - 64;
+
+const CONFLICT: &str = "the users were changed at the same time; try again";
 
 /// A token of a user. All times are in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -66,6 +69,9 @@ pub struct Users {
     /// The tokens that no user has any more.
     pub revocations: Arc<Revocations>,
     pub quotas: Arc<QuotaLimits>,
+    /// Stored after the rest of the state, whose encoding is older.
+    #[borsh(skip)]
+    pub last_declared: Arc<LastDeclared>,
 }
 
 /// The limit in bytes for each prefix that has a quota.
@@ -194,7 +200,7 @@ impl Users {
             return Ok(self.revision);
         }
         if revision != self.revision {
-            return Err("the users were changed at the same time; try again".into());
+            return Err(CONFLICT.into());
         }
         let mut next = Users { revision: revision + 1, ..self.clone() };
         // Remove the users first, so that a token can move from one to another.
@@ -204,6 +210,26 @@ impl Users {
         next.remember_revoked(&before);
         next.set_quotas(quotas)?;
         *self = next;
+        Ok(self.revision)
+    }
+
+    /// Like [`Users::update`], and remembers what was declared.
+    pub(super) fn declare(
+        &mut self,
+        revision: u64,
+        updates: Vec<UserUpdate>,
+        quotas: Vec<QuotaUpdate>,
+        declared: LastDeclared,
+    ) -> Result<u64, String> {
+        if *self.last_declared == declared {
+            return self.update(revision, updates, quotas);
+        }
+        if revision != self.revision {
+            return Err(CONFLICT.into());
+        }
+        self.update(revision, updates, quotas)?;
+        self.last_declared = Arc::new(declared);
+        self.revision = revision + 1;
         Ok(self.revision)
     }
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use rushkv_base::types::{Epoch, NodeId};
-use rushkv_base::version::FIRST_VERSION;
+use rushkv_base::version::{FIRST_VERSION, VERSION_3};
 
 use super::command::Command;
 use super::state::{Member, State};
@@ -44,6 +44,7 @@ impl Command {
             | Command::Split(_)
             | Command::Backup(_)
             | Command::ControlMoves(_) => FIRST_VERSION,
+            Command::DeclareUsers { .. } => VERSION_3,
             Command::Planned { command, .. } | Command::Audited { command, .. } => command.needed_version(),
         }
     }

@@ -463,6 +463,8 @@ pub enum User {
     /// hexadecimal digits. Relative paths start at the directory of the file.
     ///
     /// A token that was revoked, or has an expiry, stays so. The command then warns, and keeps the live tokens of that user.
+    /// Rights that `user allow` or `user remove` has taken away, and a quota that `quota set` has lowered, also stay so, until
+    /// their entry in the file changes.
     #[command(after_long_help = APPLY_EXAMPLE)]
     Apply {
         /// The TOML file with the users
@@ -473,6 +475,12 @@ pub enum User {
         /// Remove the users that are not in the file; if it has [quotas], also the other quotas
         #[arg(long)]
         prune: bool,
+        /// Confirm that --prune removes exactly this many users; needed to remove most of them
+        #[arg(long, value_name = "COUNT", requires = "prune")]
+        prune_count: Option<u32>,
+        /// Also give back the rights and quotas that were taken away by hand
+        #[arg(long)]
+        force: bool,
     },
     /// List all users with their rules and tokens
     List,

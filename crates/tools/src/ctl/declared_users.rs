@@ -37,14 +37,15 @@ struct User {
     token_files: Vec<PathBuf>,
 }
 
+/// `flags` is the request without the content of the file.
 pub(super) async fn apply(
     file: &Path,
-    dry_run: bool,
-    prune: bool,
+    flags: v1::ApplyUsersRequest,
     client: &Client,
     printer: &mut Printer,
 ) -> Outcome {
-    let request = v1::ApplyUsersRequest { prune, dry_run, ..read(file)? };
+    let dry_run = flags.dry_run;
+    let request = read(file, flags)?;
     let v1::ApplyUsersResponse { differences, undeclared_users, outdated_nodes, warnings } =
         client.apply_users(request).await?;
     report(&outdated_nodes, printer);
@@ -78,7 +79,7 @@ pub(super) async fn apply(
 }
 
 /// Reads the file and all of its token files.
-fn read(file: &Path) -> Result<v1::ApplyUsersRequest, Fault> {
+fn read(file: &Path, flags: v1::ApplyUsersRequest) -> Result<v1::ApplyUsersRequest, Fault> {
     let failed = |error| Fault::local(format!("reading {}", file.display()), error);
     let text = input::open(file).and_then(std::io::read_to_string).map_err(failed)?;
     let Declaration { users, quotas } =
@@ -114,11 +115,7 @@ fn read(file: &Path) -> Result<v1::ApplyUsersRequest, Fault> {
         })
     };
     let quotas = quotas.map(|all| all.into_iter().map(quota).collect::<Result<_, Fault>>()).transpose()?;
-    Ok(v1::ApplyUsersRequest {
-        users,
-        quotas: quotas.map(|quotas| v1::DeclaredQuotas { quotas }),
-        ..Default::default()
-    })
+    Ok(v1::ApplyUsersRequest { users, quotas: quotas.map(|quotas| v1::DeclaredQuotas { quotas }), ..flags })
 }
 
 fn parse(text: &str) -> Result<Declaration, String> {

@@ -34,8 +34,9 @@ impl std::str::FromStr for Lifetime {
 pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -> Outcome {
     match command {
         User::List => list(client, printer).await,
-        User::Apply { file, dry_run, prune } => {
-            declared_users::apply(&file, dry_run, prune, client, printer).await
+        User::Apply { file, dry_run, prune, prune_count, force } => {
+            let flags = v1::ApplyUsersRequest { prune, dry_run, force, prune_count, ..Default::default() };
+            declared_users::apply(&file, flags, client, printer).await
         }
         User::Add { name, allow, no_token: true, expires_in: _ } => {
             let request = v1::AddUserRequest { name: name.clone(), rules: rules(allow), token: None };

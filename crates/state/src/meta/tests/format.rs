@@ -61,7 +61,37 @@ fn other_commands() -> Vec<Command> {
             quotas: vec![QuotaUpdate { prefix: "app/".into(), limit: Some(2) }],
         },
         Command::SetState(Box::default()),
+        Command::DeclareUsers {
+            revision: 1,
+            updates: Vec::new(),
+            quotas: vec![QuotaUpdate { prefix: "app/".into(), limit: Some(2) }],
+            declared: last_declared(),
+        },
     ]
+}
+
+fn last_declared() -> LastDeclared {
+    let rules = Rules(vec![Rule::parse(b"read app/*").unwrap(), Rule::parse(b"monitor").unwrap()]);
+    LastDeclared {
+        rules: [("app".into(), LastDeclared::fingerprint(&rules))].into(),
+        quotas: [("app/".into(), 3)].into(),
+    }
+}
+
+#[test]
+fn what_was_declared_follows_the_older_encoding_of_the_state() {
+    let mut state = State::default();
+    let without_checksum = |state: &State| {
+        let bytes = codec::encode_state(state, 9);
+        assert_eq!(decode_state(bytes.clone()).unwrap(), (state.clone(), 9));
+        bytes[..bytes.len() - 4].to_vec()
+    };
+    let older = without_checksum(&state);
+    state.users.last_declared = last_declared().into();
+    assert_eq!(
+        without_checksum(&state),
+        [older, rushkv_base::codec::encode(&last_declared()).into()].concat()
+    );
 }
 
 /// Returns the encoding of each command. The seeds have their length in front, and the last one repeats the others.
