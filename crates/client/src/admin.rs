@@ -103,11 +103,12 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Lets the nodes that report `VOTER_MISSING` or `NODE_OUTDATED` continue, although acknowledged writes may be lost.
-    /// Returns their names. Repeat the call until these problems have ended.
-    pub async fn accept_loss(&self) -> Result<Vec<String>> {
+    /// Ends `VOTER_MISSING` and `NODE_OUTDATED` for the nodes in `lost`, although acknowledged writes may be lost. Returns the
+    /// names of the nodes that now continue. Repeat the call until these problems have ended.
+    pub async fn accept_loss(&self, lost: &[String]) -> Result<Vec<String>> {
         let send = |channel, request| async move { maintenance_client(channel).accept_loss(request).await };
-        let answer: v1::AcceptLossResponse = self.query(v1::AcceptLossRequest {}, send).await?;
+        let answer: v1::AcceptLossResponse =
+            self.query(v1::AcceptLossRequest { lost_nodes: lost.to_vec() }, send).await?;
         Ok(answer.nodes)
     }
 

@@ -85,13 +85,13 @@ impl Maintenance for NodeService {
         request: Request<v1::AcceptLossRequest>,
     ) -> RpcResult<v1::AcceptLossResponse> {
         let limit = Clock::of(&request).unary();
-        let accepted = limit.write(self.node.membership.accept_loss(limit.node)).await;
+        let lost = &request.get_ref().lost_nodes;
+        let accepted = limit.write(self.node.membership.accept_loss(lost, limit.node)).await;
         if let Some(v1::AcceptLossResponse { nodes }) =
             accepted.as_ref().ok().filter(|accepted| !accepted.nodes.is_empty())
         {
-            self.node
-                .audit
-                .record(Origin::of(&request).actor(), format!("cluster accept-loss: {}", nodes.join(",")));
+            let action = format!("cluster accept-loss {}: continued on {}", lost.join(" "), nodes.join(","));
+            self.node.audit.record(Origin::of(&request).actor(), action);
         }
         respond(accepted)
     }

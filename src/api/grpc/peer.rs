@@ -85,7 +85,8 @@ impl Peer for NodeService {
         &self,
         request: Request<v1::AcceptLossHereRequest>,
     ) -> RpcResult<v1::AcceptLossResponse> {
-        respond(self.node.membership.accept_loss_here(&request.get_ref().cluster_id).await)
+        let v1::AcceptLossHereRequest { cluster_id, lost_nodes } = request.get_ref();
+        respond(self.node.membership.accept_loss_here(cluster_id, lost_nodes).await)
     }
 }
 

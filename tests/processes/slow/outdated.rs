@@ -17,7 +17,6 @@ use rushkv_testkit::process::{Daemon, free_port};
 use rushkv_testkit::tools::ok;
 
 const HEALTH: &[&str] = &["cluster", "health"];
-const ACCEPT_LOSS: &[&str] = &["cluster", "accept-loss", "--yes"];
 
 /// Starts three nodes with one partition, whose only key has the value "old".
 async fn start(engine: Engine) -> (tempfile::TempDir, Vec<Daemon>) {
@@ -80,8 +79,12 @@ async fn wait_for_problem(node: &Daemon, text: &str) -> String {
     ctl_until_status(node, HEALTH, false, |output| output.contains(text)).await
 }
 
-fn accept_loss(node: &Daemon) {
-    let (is_ok, output) = ctl(node, ACCEPT_LOSS);
+fn try_accept_loss(node: &Daemon, lost: &str) -> (bool, String) {
+    ctl(node, &["cluster", "accept-loss", lost, "--yes"])
+}
+
+fn accept_loss(node: &Daemon, lost: &str) {
+    let (is_ok, output) = try_accept_loss(node, lost);
     assert!(is_ok, "{output}");
 }
 
@@ -119,7 +122,10 @@ async fn roll_back_second(nodes: &mut [Daemon]) {
 
 async fn wait_for_first(nodes: &[Daemon]) {
     let health = wait_for_problem(&nodes[2], "VOTER_MISSING").await;
-    assert!(health.contains("node2 waits for node1") && health.contains(&ACCEPT_LOSS.join(" ")), "{health}");
+    assert!(
+        health.contains("node2 waits for node1") && health.contains("cluster accept-loss node1 --yes"),
+        "{health}"
+    );
     get(&nodes[2].channel(), "key").await.unwrap_err();
 }
 
@@ -171,7 +177,9 @@ async fn the_only_copy_of_an_accepted_loss_is_kept(engine: Engine) {
     roll_back(&nodes[1], &copy);
     nodes[1..].iter_mut().for_each(Daemon::start);
     wait_for_first(&nodes).await;
-    accept_loss(&nodes[2]);
+    let (is_ok, output) = try_accept_loss(&nodes[2], "node3");
+    assert!(!is_ok && output.contains("accept-loss node1 --yes"), "{output}");
+    accept_loss(&nodes[2], "node1");
     assert_eq!(read(&nodes[2]).await, "old");
     for _ in 0..2 {
         nodes[0].start();
@@ -207,7 +215,7 @@ async fn a_clone_neither_displaces_its_original_nor_completes_a_majority() {
     nodes[0].start();
     nodes[2].start();
     wait_until_healthy(&nodes).await;
-    let (is_ok, output) = ctl(&clone, ACCEPT_LOSS);
+    let (is_ok, output) = try_accept_loss(&clone, "node3");
     assert!(!is_ok && output.contains("stop this copy"), "{output}");
     assert_eq!(read(&nodes[2]).await, "old");
 }
@@ -376,7 +384,7 @@ async fn a_cluster_from_snapshots_needs_one_command_at_other_addresses() {
     start_at_other_addresses(&mut nodes);
     wait_for_problem(&nodes[0], "NODE_OUTDATED").await;
     wait_for_problem(&nodes[1], "NODE_OUTDATED").await;
-    accept_loss(&nodes[0]);
+    accept_loss(&nodes[0], "node1,node2,node3");
     wait_until_healthy(&nodes).await;
     assert_eq!(read(&nodes[0]).await, "new");
 }

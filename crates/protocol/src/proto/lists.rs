@@ -67,6 +67,8 @@ pub(super) fn check<M: 'static>(message: &[u8]) -> Result<()> {
     list(restore, &[5, 1], Numbers, "the restore has", REVOCATIONS_MAX, "revoked tokens")?;
     list(restore, &[5, 2], Numbers, "the restore has", REVOCATIONS_MAX, "revoked tokens")?;
     list(restore, &[6], Records, "the restore has", QUOTAS_MAX, "quotas")?;
+    list(of::<M, v1::AcceptLossRequest>(message), &[1], Records, "the loss has", MEMBERS_MAX, "nodes")?;
+    list(of::<M, v1::AcceptLossHereRequest>(message), &[2], Records, "the loss has", MEMBERS_MAX, "nodes")?;
     // Several entries of `peers` may lead to the same node.
     list(of::<M, v1::HelloRequest>(message), &[1, 3], Records, "the node has", 2 * MEMBERS_MAX, "peers")?;
     list(of::<M, v1::HelloRequest>(message), &[1, 7], Records, "the cluster has", MEMBERS_MAX, "members")?;

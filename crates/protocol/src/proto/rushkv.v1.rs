@@ -3707,8 +3707,13 @@ pub struct UnfenceResponse {
     #[prost(bool, tag = "1")]
     pub changed: bool,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AcceptLossRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptLossRequest {
+    /// The names of the nodes whose latest writes are given up; at least one. A replica continues only if all voters that it
+    /// waits for are named, and an outdated copy only if it is named itself.
+    #[prost(string, repeated, tag = "1")]
+    pub lost_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcceptLossResponse {
     /// The names of the nodes that were waiting, and now continue.
@@ -4195,7 +4200,7 @@ pub mod maintenance_client {
                 .insert(GrpcMethod::new("rushkv.v1.Maintenance", "Unfence"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lets the nodes that report VOTER_MISSING or NODE_OUTDATED continue, although acknowledged writes may be lost. Needs no
+        /// Ends VOTER_MISSING and NODE_OUTDATED for the named nodes, although acknowledged writes may be lost. Needs no
         /// majority, and affects the nodes that the called one reaches. Repeat the call until these problems have ended.
         pub async fn accept_loss(
             &mut self,
@@ -4396,7 +4401,7 @@ pub mod maintenance_server {
             &self,
             request: tonic::Request<super::UnfenceRequest>,
         ) -> std::result::Result<tonic::Response<super::UnfenceResponse>, tonic::Status>;
-        /// Lets the nodes that report VOTER_MISSING or NODE_OUTDATED continue, although acknowledged writes may be lost. Needs no
+        /// Ends VOTER_MISSING and NODE_OUTDATED for the named nodes, although acknowledged writes may be lost. Needs no
         /// majority, and affects the nodes that the called one reaches. Repeat the call until these problems have ended.
         async fn accept_loss(
             &self,
@@ -8203,6 +8208,9 @@ pub struct DescribeResponse {
 pub struct AcceptLossHereRequest {
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
+    /// As in AcceptLossRequest.
+    #[prost(string, repeated, tag = "2")]
+    pub lost_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Generated client implementations.
 pub mod peer_client {

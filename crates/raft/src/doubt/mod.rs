@@ -134,12 +134,16 @@ impl Doubts {
         }
     }
 
-    /// Lets a replica continue without its [missing voters](Doubts::missing_voters). Returns whether it was waiting.
-    pub fn accept_loss(&self, key: LogKey) -> bool {
+    /// Lets a replica continue without its [missing voters](Doubts::missing_voters), if the nodes of all of them are lost.
+    /// Returns whether it was waiting, and now continues.
+    pub fn accept_loss(&self, key: LogKey, is_lost: impl Fn(NodeId) -> bool) -> bool {
         let mut state = self.state.lock();
         let Some(Survey::Waiting(missing)) = state.surveys.get(&key).cloned() else { return false };
-        state.surveys.insert(key, Survey::LossAccepted(missing));
-        true
+        let is_accepted = missing.iter().all(|voter| is_lost(voter.node()));
+        if is_accepted {
+            state.surveys.insert(key, Survey::LossAccepted(missing));
+        }
+        is_accepted
     }
 
     /// Records that a replica may have the only copy of acknowledged writes, and must be kept (invariant 40).
@@ -188,5 +192,23 @@ impl Doubts {
             cleared.insert(key);
             state.surveys.remove(&key);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_continues_only_if_all_its_missing_voters_are_lost() {
+        let doubts = Doubts::default();
+        let replica = |node| ReplicaId::new(NodeId(node), 1);
+        let key = LogKey { group: GroupId::META, replica: replica(1) };
+        doubts.advance(key, doubts.generation(), |_| Survey::Waiting(vec![replica(2), replica(3)]));
+        let accept = |lost: &[u32]| doubts.accept_loss(key, |node| lost.contains(&node.0));
+        assert_eq!(
+            [accept(&[]), accept(&[2]), accept(&[3, 4]), accept(&[2, 3, 4])],
+            [false, false, false, true]
+        );
     }
 }

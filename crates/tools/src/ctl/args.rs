@@ -306,8 +306,12 @@ pub enum Cluster {
     ///
     /// A node that may have lost data waits for the nodes that have it. Start those if you can. After this command, the
     /// cluster continues with the newest data on the running nodes. Run it on any of them; it needs no leader. It exits
-    /// with 0 once all partitions have a leader. See docs/operations/outdated-node.md.
+    /// with 0 once all partitions have a leader, and fails if the cluster also waits for a node that you have not named. See
+    /// docs/operations/outdated-node.md.
     AcceptLoss {
+        /// The nodes whose latest writes are given up, as `rushkvctl cluster health` names them
+        #[arg(value_name = "NODE", required = true, value_delimiter = ',')]
+        nodes: Vec<String>,
         /// Confirm that acknowledged writes may be lost
         #[arg(long, short = 'y', required = true)]
         yes: bool,

@@ -122,7 +122,7 @@ async fn run_command(command: Command, client: &Client, printer: &mut Printer) -
         }
         Command::Moves { watch: true, .. } => moves::watch(client, printer).await,
         Command::Moves { watch: false, .. } => moves::list(client, printer).await,
-        Command::Cluster(Cluster::AcceptLoss { .. }) => accept_loss::run(client, printer).await,
+        Command::Cluster(Cluster::AcceptLoss { nodes, .. }) => accept_loss::run(nodes, client, printer).await,
         Command::Cluster(Cluster::Scrub) => consistency::scrub(client, printer).await,
         Command::Partition(Partition::Check { partitions }) => {
             consistency::check(partitions, client, printer).await

@@ -397,8 +397,7 @@ fn accept_loss_of_failed_nodes(replicas: &Replicas) {
     let doubts = replicas.store.doubts();
     let members = sim().members();
     for key in replicas.groups().iter().map(Group::key) {
-        let may_return = doubts.missing_voters(key).iter().any(|voter| members.contains(&voter.node()));
-        if !may_return && doubts.accept_loss(key) {
+        if doubts.accept_loss(key, |node| !members.contains(&node)) {
             sim().log(format!("the operator accepts a loss for {key}"));
         }
     }
