@@ -11,7 +11,7 @@ use rushkv_protocol::rpc::HAS_HINT;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Membership;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, excerpt};
 use crate::proto::v1;
 use crate::raft::Group;
 use crate::replicas::problem::{Problem, kinds};
@@ -62,7 +62,7 @@ impl Membership {
             let message = format!(
                 "node \"{name}\" serves no clients: {dir} is an outdated copy of a member that has another address; to use \
                  it for a separate cluster, see docs/operations/outdated-node.md; if the original is lost, and this copy is to \
-                 take its place, run on this node: rushkvctl cluster accept-loss --yes"
+                 take its place, run on this node: rushkvctl cluster accept-loss {name} --yes"
             );
             Problem::new(kinds::NODE_OUTDATED, message)
         })
@@ -127,41 +127,52 @@ impl Membership {
     }
 
     /// Runs [`Membership::accept_loss_here`] on this node, and on all others that respond.
-    pub async fn accept_loss(&self, deadline: Deadline) -> Result<v1::AcceptLossResponse> {
+    pub async fn accept_loss(&self, lost: &[String], deadline: Deadline) -> Result<v1::AcceptLossResponse> {
+        if lost.is_empty() {
+            let why = "the request names no lost node; name those that rushkvctl cluster health reports as missing or outdated";
+            return Err(Error::new(Reason::InvalidArgument, why).with(HAS_HINT, true));
+        }
         let cluster_id = self.view.cluster_id()?;
-        let mut accepted = self.accept_loss_here(&cluster_id).await?;
+        let mut accepted = self.accept_loss_here(&cluster_id, lost).await?;
         let addresses = self.other_addresses().await;
         // Leave time for the response, because the missing nodes use up all that they get.
         let now = Instant::now();
         let deadline = now + (deadline.saturating_duration_since(now) * 3 / 4).min(ASK_TIMEOUT * 3);
         let asked = addresses.iter().map(|address| {
-            let request = v1::AcceptLossHereRequest { cluster_id: cluster_id.clone() };
+            let request =
+                v1::AcceptLossHereRequest { cluster_id: cluster_id.clone(), lost_nodes: lost.to_vec() };
             self.call_at(address, deadline, |mut peer| async move { peer.accept_loss_here(request).await })
         });
         accepted.nodes.extend(join_all(asked).await.into_iter().flatten().flat_map(|other| other.nodes));
         Ok(accepted)
     }
 
-    /// Lets this node continue as its member, and its replicas without their missing voters.
+    /// Lets this node continue as its member if that is among the `lost` nodes, and its replicas without the voters on them.
     ///
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if this node is a copy whose original is running.
-    pub async fn accept_loss_here(&self, cluster_id: &str) -> Result<v1::AcceptLossResponse> {
+    pub async fn accept_loss_here(
+        &self,
+        cluster_id: &str,
+        lost: &[String],
+    ) -> Result<v1::AcceptLossResponse> {
         self.view.check_cluster_id(cluster_id)?;
         let lineage = &self.replicas.lineage;
+        let is_lost = |name: &str| lost.iter().any(|named| named == name);
         // The node may not know yet whether it is outdated.
-        let mut was_waiting = !lineage.may_forward();
+        let mut was_waiting = !lineage.may_forward() && is_lost(self.view.name());
         if was_waiting {
             self.reject_running_original().await?;
             lineage.allow_move();
         }
         for group in self.replicas.groups() {
-            was_waiting |= lineage.doubts().accept_loss(group.key());
+            was_waiting |=
+                lineage.doubts().accept_loss(group.key(), |node| is_lost(&self.view.member_name(node)));
         }
         if !was_waiting {
             return Ok(v1::AcceptLossResponse::default());
         }
-        tracing::warn!("an operator has accepted that acknowledged writes may be lost");
+        tracing::warn!(lost_nodes = %excerpt(&lost.join(",")).escape_debug(), "an operator has accepted that acknowledged writes may be lost");
         self.publish_isolation();
         Ok(v1::AcceptLossResponse { nodes: vec![self.view.name().to_string()] })
     }

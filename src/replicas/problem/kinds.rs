@@ -140,7 +140,7 @@ pub const VOTER_MISSING: Kind = Kind {
     severity: Severity::Critical,
     title: "Only {nodes} may have the latest writes",
     fix: "start {nodes}; if you can't, and accept that acknowledged writes may be lost, run: rushkvctl cluster accept-loss \
-          --yes",
+          {nodes} --yes",
 };
 
 pub const PARTITION_DEGRADED: Kind = Kind {
