@@ -415,12 +415,15 @@ pub enum Secret {
     /// Replace the secret of a running cluster in two steps
     ///
     /// The first run adds a new secret to the file. Nodes then issue certificates with it, and still accept the old
-    /// one. Copy the file to every node, give clients the new CA or URL, and run the command again. The second run
-    /// removes the old secret. Copy the file to every node again. Each step is refused until all nodes use the current
+    /// one. Copy the file to every node, give clients the new CA or URL, and run the command again with the
+    /// --retire that the first run has printed. This removes the old secret. Copy the file to every node again. Each step is refused until all nodes use the current
     /// file.
     Rotate {
         /// The file with the secret of the cluster
         file: PathBuf,
+        /// Remove the old secret, whose CA has this ID in `rushkvctl security status`
+        #[arg(long, value_name = "CA_ID")]
+        retire: Option<String>,
         /// Remove the old secret although some nodes are down or lack the new one, which cuts them off
         #[arg(long)]
         force: bool,

@@ -129,8 +129,8 @@ async fn run_command(command: Command, client: &Client, printer: &mut Printer) -
         }
         Command::Partition(Partition::List) => partition::list(client, printer).await,
         Command::Partition(Partition::Show { key }) => partition::show(key, client, printer).await,
-        Command::Secret(Secret::Rotate { file, force }) => {
-            secret::rotate(&file, force, client, printer).await
+        Command::Secret(Secret::Rotate { file, retire, force }) => {
+            secret::rotate(&file, retire.as_deref(), force, client, printer).await
         }
         Command::Restore(args) => Box::pin(backup::restore(args, client, printer)).await,
         Command::Secret(_) | Command::Backup(_) => {

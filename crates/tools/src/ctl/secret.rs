@@ -53,22 +53,40 @@ fn certificate_json(authority: &Authority) -> Value {
     json!({ "certificate": authority.pem(), "key_hash": hex(&authority.key_hash()) })
 }
 
-pub(super) fn hex(bytes: &[u8]) -> String {
+/// Returns the digits of a key's hash that appear in the name of its CA.
+pub(super) fn ca_id(key_hash: &[u8]) -> String {
+    hex(&key_hash[..key_hash.len().min(8)])
+}
+
+fn id_of(secret: &Secret) -> String {
+    ca_id(&Authority::new(secret).key_hash())
+}
+
+fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Performs the next step of a secret rotation: adds a new secret, or removes the old one.
-pub(super) async fn rotate(file: &Path, force: bool, client: &Client, printer: &mut Printer) -> Outcome {
+/// Performs a step of a secret rotation: adds a new secret, or removes the old one that `retire` names.
+pub(super) async fn rotate(
+    file: &Path,
+    retire: Option<&str>,
+    force: bool,
+    client: &Client,
+    printer: &mut Printer,
+) -> Outcome {
     require_file(file)?;
     let secrets = read(file)?;
+    check_step(file, &secrets, retire)?;
     let cut_off = check_nodes(file, &secrets, &client.nodes().await?, force)?;
     let name = file.display().to_string();
+    let old_ca = secrets.last().map(id_of);
     let (step, next, message) = match &secrets[..] {
         [only] => {
             let new = Secret::generate().map_err(|error| Fault::local("generating a secret", error))?;
             let message = format!(
                 "added a new secret to {name}; copy the file to every node, then give clients the new CA, or the URL \
-                 that rushkvctl cluster info shows, and run this command again"
+                 that rushkvctl cluster info shows, and run: rushkvctl secret rotate {name} --retire {}",
+                id_of(only)
             );
             ("added", vec![new, only.clone()], message)
         }
@@ -85,10 +103,28 @@ pub(super) async fn rotate(file: &Path, force: bool, client: &Client, printer: &
         ));
     }
     match printer.format() {
-        Format::Json => printer.json(&json!({ "file": name, "step": step, "cut_off_nodes": cut_off }))?,
+        Format::Json => printer
+            .json(&json!({ "file": name, "step": step, "old_ca": old_ca, "cut_off_nodes": cut_off }))?,
         Format::Table | Format::Plain => printer.line(&message)?,
     }
     Ok(0)
+}
+
+/// Checks that the operator asks for the step that is next. Otherwise, repeating the first step would remove the old secret, and
+/// stop all clients that still have its CA.
+fn check_step(file: &Path, secrets: &[Secret], retire: Option<&str>) -> Result<(), Fault> {
+    let file = file.display();
+    let old = secrets.last().filter(|_| secrets.len() > 1).map(id_of);
+    match (old, retire) {
+        (old, retire) if old.as_deref() == retire => Ok(()),
+        (Some(old), _) => Err(Fault::Usage(format!(
+            "{file} has a new secret and an old one, whose CA is {old}; once all clients have the new CA, remove the old secret \
+             with: rushkvctl secret rotate {file} --retire {old}"
+        ))),
+        (None, _) => Err(Fault::Usage(format!(
+            "{file} has no old secret to remove; to add a new one, leave out --retire"
+        ))),
+    }
 }
 
 /// Checks that all nodes use the current content of the file. Otherwise, some nodes could reject connections from

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::health::now;
-use super::secret::hex;
+use super::secret::ca_id;
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Outcome, Printer};
 use rushkv_client::Client;
@@ -39,8 +39,7 @@ fn row(node: &v1::Node, problems: &[v1::Problem]) -> Vec<Cell> {
         v1::SecurityState::Unspecified if !node.is_reachable => "unreachable",
         v1::SecurityState::Unspecified => "unknown",
     };
-    // Show only the digits that appear in the CA's name.
-    let cas = security.ca_hashes.iter().map(|hash| hex(&hash[..hash.len().min(8)])).collect();
+    let cas = security.ca_hashes.iter().map(|hash| ca_id(hash)).collect();
     let days_left = match security.certificate_expires_at_unix_ms {
         0 => Cell::Missing,
         expiry => {
@@ -133,12 +132,15 @@ node3\tunknown\t\t\t
         let hashes = || -> Vec<[u8; 32]> {
             secrets().iter().map(|secret| Authority::new(secret).key_hash()).collect()
         };
-        let rotate = async || run(&fake, &["secret", "rotate", path]).await;
+        let rotate = async || {
+            let retire = hashes().get(1).map(|old| format!("--retire={}", super::ca_id(old)));
+            run(&fake, &Vec::from_iter(["secret", "rotate", path].into_iter().chain(retire.as_deref()))).await
+        };
         let first = secrets();
         for (step, next, count) in [
-            ("added a new secret", "run this command again", 2),
+            ("added a new secret", "--retire", 2),
             ("removed the old secret", "copy the file", 1),
-            ("added a new secret", "run this command again", 2),
+            ("added a new secret", "--retire", 2),
         ] {
             let before = fs::read(&file).unwrap();
             fake.set_security("node1", secured(&hashes()));
@@ -150,6 +152,15 @@ node3\tunknown\t\t\t
             );
             assert_eq!(fs::read(&file).unwrap(), before);
             fake.set_security("node2", secured(&hashes()));
+            let repeated: &[&str] = if secrets().len() == 2 { &[] } else { &["--retire=0123"] };
+            for flags in [repeated, &["--retire=4567"]] {
+                assert_ne!(
+                    run(&fake, &[&["secret", "rotate", path], flags].concat()).await.exit,
+                    0,
+                    "{flags:?}"
+                );
+                assert_eq!(fs::read(&file).unwrap(), before, "a repeated command takes no further step");
+            }
             let done = rotate().await;
             assert!(
                 done.exit == 0 && done.text().starts_with(step) && done.text().contains(next),
