@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::users::{print, warn};
+use super::users::{print, quoted, warn};
 use crate::terminal::table::{Column, column};
 use crate::terminal::text::size;
 use crate::terminal::{Cell, Fault, Outcome, Printer};
@@ -73,11 +73,23 @@ pub(super) async fn run(command: Command, client: &Client, printer: &mut Printer
         Command::Set { prefix, limit } => (prefix, Some(limit)),
         Command::Remove { prefix } => (prefix, None),
     };
+    // An administrator may lack the right to list them.
+    let before = client.quotas().await.unwrap_or_default().into_iter().find(|quota| quota.prefix == prefix);
     let v1::SetQuotaResponse { changed, outdated_nodes } = client.set_quota(&prefix, limit).await?;
     let outdated =
         |node| format!("{node} can't be reached, and keeps the previous quotas until the connection is back");
     warn(&Vec::from_iter(outdated_nodes.iter().map(outdated)), printer);
     let pattern = format!("{prefix}*");
+    if let Some((before, limit)) = before.zip(limit).filter(|(before, limit)| *limit < before.limit_bytes) {
+        if before.used_bytes >= limit {
+            warn(
+                &[format!("{pattern} uses {}, so writes that add data now fail", size(before.used_bytes))],
+                printer,
+            );
+        }
+        let old = units::show_size(before.limit_bytes);
+        printer.message(&format!("to undo this: rushkvctl quota set {} {old}", quoted(&pattern)));
+    }
     let text = match limit {
         Some(limit) => format!("the quota of {pattern} is {}", size(limit)),
         None if changed => format!("the quota of {pattern} is removed"),

@@ -49,15 +49,15 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
             let changed = client.add_user(request).await?;
             print_token(&token, &changed, printer)
         }
-        User::Allow { name, add, none, rules: texts } => {
-            let before = if none { rule_texts(&find(&name, client).await?) } else { Vec::new() };
+        User::Allow { name, add, none: _, rules: texts } => {
+            let before = if add { Vec::new() } else { rule_texts(&find(&name, client).await?) };
+            let loses_rules = before.iter().any(|rule| !texts.iter().any(|text| text == rule.as_str()));
             let request = v1::SetRulesRequest { user: name.clone(), rules: rules(texts), add };
             let changed = client.set_rules(request).await?;
             report(&changed.outdated_nodes, printer);
             warn(&changed.warnings, printer);
-            if !before.is_empty() {
-                let words =
-                    Vec::from_iter(before.iter().map(|rule| format!("'{}'", rule.replace('\'', "'\\''"))));
+            if loses_rules {
+                let words = Vec::from_iter(before.iter().map(|rule| quoted(rule)));
                 printer.message(&format!("to undo this: rushkvctl user allow {name} {}", words.join(" ")));
             }
             print(printer, &format!("the rules of {name} are changed"), json!({ "user": name }))
@@ -92,6 +92,11 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
             print(printer, &text, json!({ "user": name, "removed": true }))
         }
     }
+}
+
+/// Quotes a word for a shell.
+pub(super) fn quoted(word: &str) -> String {
+    format!("'{}'", word.replace('\'', "'\\''"))
 }
 
 async fn find(name: &str, client: &Client) -> Result<v1::User, Error> {
@@ -319,7 +324,8 @@ mod tests {
         let fake = Fake::start().await;
         let added = ok(&fake, &["user", "add", "anonymous", "--allow", "read public/*", "--no-token"]).await;
         assert_eq!(added, "anonymous is a user without a token\n");
-        ok(&fake, &["user", "allow", "anonymous", "read *", "monitor"]).await;
+        let replaced = ctl(&fake, &["user", "allow", "anonymous", "read *", "monitor"]).await;
+        assert_eq!(replaced.err, "to undo this: rushkvctl user allow anonymous 'read public/*'\n");
         assert_eq!(ok(&fake, &["user", "list"]).await, "anonymous\tread *; monitor\t\t\t\n");
         ok(&fake, &["user", "allow", "anonymous", "--add", "write tmp/*", "monitor"]).await;
         assert_eq!(ok(&fake, &["user", "list"]).await, "anonymous\tread *; monitor; write tmp/*\t\t\t\n");
