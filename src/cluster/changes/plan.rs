@@ -187,6 +187,10 @@ fn risk(before: &State, after: &State, now: (u32, u32)) -> String {
         Some((before, after)) => {
             format!("the cluster would tolerate the failure of {after} instead of {before} nodes")
         }
+        // Two copies tolerate no more failures than one, but they survive the loss of a disk.
+        None if after.replicas < before.replicas && before.members.len() > after.replicas as usize => {
+            format!("the cluster would remove copies of each key, and keep only {}", after.replicas)
+        }
         None if after.partitions_wanted > before.partitions_wanted => {
             format!(
                 "splitting from {} to {} partitions can't be undone",

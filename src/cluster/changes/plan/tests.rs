@@ -437,6 +437,13 @@ fn a_namesake_replaces_a_member_only_if_no_group_needs_the_old_disk() {
 }
 
 #[test]
+fn fewer_copies_need_a_confirmation_even_if_no_failure_is_tolerated() {
+    let risk = |state: &State| plan_with(state, &reports(state, &[]), "set replicas=1").risk;
+    assert!(risk(&cluster(&["a", "b"])).ends_with("keep only 1"));
+    assert_eq!(risk(&cluster(&["a"])), "");
+}
+
+#[test]
 fn a_plan_warns_of_two_voters_and_of_critical_zones() {
     let warnings = |state: &State, change| plan_with(state, &reports(state, &[]), change).warnings;
     assert_eq!(warnings(&cluster(&["a", "b", "c"]), "leave c"), [TWO_VOTERS]);
