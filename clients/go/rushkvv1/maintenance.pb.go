@@ -703,7 +703,10 @@ func (x *UnfenceResponse) GetChanged() bool {
 }
 
 type AcceptLossRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The names of the nodes whose latest writes are given up; at least one. A replica continues only if all voters that it
+	// waits for are named, and an outdated copy only if it is named itself.
+	LostNodes     []string `protobuf:"bytes,1,rep,name=lost_nodes,json=lostNodes,proto3" json:"lost_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -736,6 +739,13 @@ func (x *AcceptLossRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use AcceptLossRequest.ProtoReflect.Descriptor instead.
 func (*AcceptLossRequest) Descriptor() ([]byte, []int) {
 	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *AcceptLossRequest) GetLostNodes() []string {
+	if x != nil {
+		return x.LostNodes
+	}
+	return nil
 }
 
 type AcceptLossResponse struct {
@@ -1591,8 +1601,10 @@ const file_rushkv_v1_maintenance_proto_rawDesc = "" +
 	"\x0eUnfenceRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\"+\n" +
 	"\x0fUnfenceResponse\x12\x18\n" +
-	"\achanged\x18\x01 \x01(\bR\achanged\"\x13\n" +
-	"\x11AcceptLossRequest\"*\n" +
+	"\achanged\x18\x01 \x01(\bR\achanged\"2\n" +
+	"\x11AcceptLossRequest\x12\x1d\n" +
+	"\n" +
+	"lost_nodes\x18\x01 \x03(\tR\tlostNodes\"*\n" +
 	"\x12AcceptLossResponse\x12\x14\n" +
 	"\x05nodes\x18\x01 \x03(\tR\x05nodes\"#\n" +
 	"\rRejoinRequest\x12\x12\n" +

@@ -52,7 +52,7 @@ type MaintenanceClient interface {
 	Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*DrainResponse, error)
 	// Lets the called node serve clients again after it has reported NODE_FENCED. Repeating the call has no effect.
 	Unfence(ctx context.Context, in *UnfenceRequest, opts ...grpc.CallOption) (*UnfenceResponse, error)
-	// Lets the nodes that report VOTER_MISSING or NODE_OUTDATED continue, although acknowledged writes may be lost. Needs no
+	// Ends VOTER_MISSING and NODE_OUTDATED for the named nodes, although acknowledged writes may be lost. Needs no
 	// majority, and affects the nodes that the called one reaches. Repeat the call until these problems have ended.
 	AcceptLoss(ctx context.Context, in *AcceptLossRequest, opts ...grpc.CallOption) (*AcceptLossResponse, error)
 	// Lets the called node join its cluster again after it has reported NODE_REMOVED. Responds once the decision is durable.
@@ -205,7 +205,7 @@ type MaintenanceServer interface {
 	Drain(context.Context, *DrainRequest) (*DrainResponse, error)
 	// Lets the called node serve clients again after it has reported NODE_FENCED. Repeating the call has no effect.
 	Unfence(context.Context, *UnfenceRequest) (*UnfenceResponse, error)
-	// Lets the nodes that report VOTER_MISSING or NODE_OUTDATED continue, although acknowledged writes may be lost. Needs no
+	// Ends VOTER_MISSING and NODE_OUTDATED for the named nodes, although acknowledged writes may be lost. Needs no
 	// majority, and affects the nodes that the called one reaches. Repeat the call until these problems have ended.
 	AcceptLoss(context.Context, *AcceptLossRequest) (*AcceptLossResponse, error)
 	// Lets the called node join its cluster again after it has reported NODE_REMOVED. Responds once the decision is durable.

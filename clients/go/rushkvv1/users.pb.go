@@ -569,7 +569,7 @@ func (x *RevokeTokenRequest) GetToken() string {
 type ChangeUserResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Names of the nodes that have not applied the change within two seconds. They continue to use the previous users,
-	// rules and tokens until they can reach the cluster again.
+	// rules and tokens for up to 10 seconds, and for stale reads until they can reach the cluster again.
 	OutdatedNodes []string `protobuf:"bytes,1,rep,name=outdated_nodes,json=outdatedNodes,proto3" json:"outdated_nodes,omitempty"`
 	// The value of RUSHKV_URL for clients, without a token: rushkv://HOST:PORT,HOST:PORT/?ca=HASH. Empty if the node does
 	// not use TLS.
@@ -637,8 +637,12 @@ type ApplyUsersRequest struct {
 	// Remove the users that are not declared. If quotas is set, remove the other quotas, too.
 	Prune bool `protobuf:"varint,2,opt,name=prune,proto3" json:"prune,omitempty"`
 	// Only return the differences.
-	DryRun        bool            `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	Quotas        *DeclaredQuotas `protobuf:"bytes,4,opt,name=quotas,proto3" json:"quotas,omitempty"`
+	DryRun bool            `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	Quotas *DeclaredQuotas `protobuf:"bytes,4,opt,name=quotas,proto3" json:"quotas,omitempty"`
+	// Also undo the restrictions that were made by hand. Revoked tokens stay invalid.
+	Force bool `protobuf:"varint,5,opt,name=force,proto3" json:"force,omitempty"`
+	// The number of users that prune removes. The call fails if it is another one. It is required to remove most users, or all.
+	PruneCount    *uint32 `protobuf:"varint,6,opt,name=prune_count,json=pruneCount,proto3,oneof" json:"prune_count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -699,6 +703,20 @@ func (x *ApplyUsersRequest) GetQuotas() *DeclaredQuotas {
 		return x.Quotas
 	}
 	return nil
+}
+
+func (x *ApplyUsersRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
+func (x *ApplyUsersRequest) GetPruneCount() uint32 {
+	if x != nil && x.PruneCount != nil {
+		return *x.PruneCount
+	}
+	return 0
 }
 
 type DeclaredQuotas struct {
@@ -815,7 +833,7 @@ type ApplyUsersResponse struct {
 	UndeclaredUsers []string `protobuf:"bytes,2,rep,name=undeclared_users,json=undeclaredUsers,proto3" json:"undeclared_users,omitempty"`
 	// As in ChangeUserResponse.
 	OutdatedNodes []string `protobuf:"bytes,3,rep,name=outdated_nodes,json=outdatedNodes,proto3" json:"outdated_nodes,omitempty"`
-	// Where the result differs from the declaration because of a token that was revoked or expires, for people.
+	// Where the result differs from the declaration because of a restriction or of a token that was revoked or expires, for people.
 	Warnings      []string `protobuf:"bytes,4,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1155,12 +1173,16 @@ const file_rushkv_v1_users_proto_rawDesc = "" +
 	"\x0eoutdated_nodes\x18\x01 \x03(\tR\routdatedNodes\x12\x1f\n" +
 	"\vcluster_url\x18\x02 \x01(\tR\n" +
 	"clusterUrl\x12\x1a\n" +
-	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xa4\x01\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xf0\x01\n" +
 	"\x11ApplyUsersRequest\x12-\n" +
 	"\x05users\x18\x01 \x03(\v2\x17.rushkv.v1.DeclaredUserR\x05users\x12\x14\n" +
 	"\x05prune\x18\x02 \x01(\bR\x05prune\x12\x17\n" +
 	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x121\n" +
-	"\x06quotas\x18\x04 \x01(\v2\x19.rushkv.v1.DeclaredQuotasR\x06quotas\":\n" +
+	"\x06quotas\x18\x04 \x01(\v2\x19.rushkv.v1.DeclaredQuotasR\x06quotas\x12\x14\n" +
+	"\x05force\x18\x05 \x01(\bR\x05force\x12$\n" +
+	"\vprune_count\x18\x06 \x01(\rH\x00R\n" +
+	"pruneCount\x88\x01\x01B\x0e\n" +
+	"\f_prune_count\":\n" +
 	"\x0eDeclaredQuotas\x12(\n" +
 	"\x06quotas\x18\x01 \x03(\v2\x10.rushkv.v1.QuotaR\x06quotas\"[\n" +
 	"\fDeclaredUser\x12\x12\n" +
@@ -1277,6 +1299,7 @@ func file_rushkv_v1_users_proto_init() {
 	}
 	file_rushkv_v1_usage_proto_init()
 	file_rushkv_v1_users_proto_msgTypes[8].OneofWrappers = []any{}
+	file_rushkv_v1_users_proto_msgTypes[11].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
