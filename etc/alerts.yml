@@ -237,12 +237,13 @@ groups:
           description: "Replicas do not protect against deleted keys, or against the loss of the whole cluster."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvbackupoverdue
 
+      # Without a token, a secured node exports only the fullest quota and the earliest expiry, and no names.
       - alert: RushKVQuotaAlmostFull
         expr: max by (job, prefix) (rushkv_quota_used_bytes / rushkv_quota_limit_bytes) > 0.9
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.prefix }} in {{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota"
+          summary: "{{ or $labels.prefix `A prefix` }} in {{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota"
           description: "From the limit on, writes that add data below this prefix fail."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvquotaalmostfull
 
@@ -251,6 +252,6 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A token of {{ $labels.user }} in {{ $labels.job }} expires in {{ $value | humanizeDuration }}"
+          summary: "A token of {{ or $labels.user `a user` }} in {{ $labels.job }} expires in {{ $value | humanizeDuration }}"
           description: "Clients that still use it then lose their access."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvtokenexpiring

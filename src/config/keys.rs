@@ -256,7 +256,7 @@ settings! {
     "metrics.addr" = "auto" => metrics_addr: Option<HostPort>, Kind::MetricsAddr, Reload::Restart;
 
     /// Let everyone who can connect read the metrics. Otherwise, a node with a secret file requires TLS and the token
-    /// of a user with the rule "monitor", unless addr is a loopback address.
+    /// of a user with the rule "monitor". If addr is a loopback address, only the names of users and quotas need them.
     "metrics.open" = false => are_metrics_open: bool, Kind::Bool, Reload::Restart;
 
     /// Log level of RushKV: off, error, warn, info, debug or trace. Libraries log only errors and warnings. To set

@@ -3,12 +3,14 @@
 //! The write-ahead log, the Raft groups and the node register their own metrics. `docs/reference/metrics.md` documents
 //! every metric.
 
+mod anonymous;
 mod grpc;
 mod process;
 
 use prometheus::{Registry, TextEncoder};
 
 use crate::registry::RegistryExt as _;
+pub use anonymous::{QUOTA_LIMIT, QUOTA_USED, TOKEN_EXPIRY};
 pub use grpc::{CallTimer, Grpc};
 use process::Process;
 
@@ -42,6 +44,13 @@ pub fn new_registry() -> Registry {
 /// Formats the metrics in `registry` in the Prometheus text format.
 pub fn text(registry: &Registry) -> prometheus::Result<String> {
     TextEncoder::new().encode_to_string(&registry.gather())
+}
+
+/// Like [`text`], but without the names of users and the prefixes of quotas.
+pub fn anonymous_text(registry: &Registry) -> prometheus::Result<String> {
+    let mut families = registry.gather();
+    anonymous::remove_names(&mut families);
+    TextEncoder::new().encode_to_string(&families)
 }
 
 #[cfg(test)]

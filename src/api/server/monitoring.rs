@@ -4,8 +4,9 @@
 //! unless another node would serve clients better: see `cluster/status/readiness.rs`.
 //!
 //! Anyone may check whether the node is live and ready. To read the metrics or the details of problems, clients need
-//! TLS and the token of a user with the rule `monitor`. Neither is needed if the node is not secured, if only the local
-//! host can connect to this port, or if `metrics.open` is set.
+//! TLS and the token of a user with the rule `monitor`. Neither is needed if the node is not secured, or if
+//! `metrics.open` is set. If only the local host can connect to this port, other clients get everything but the names of users
+//! and quotas.
 
 use std::future::Future;
 use std::io;
@@ -61,6 +62,8 @@ struct Responder<N> {
     registry: Registry,
     /// The tokens of all users. `None` if everyone who can connect may read the metrics and the details of problems.
     tokens: Option<watch::Receiver<Arc<TokenIndex>>>,
+    /// Whether only the local host can connect.
+    is_local: bool,
     /// Counts and logs rejected requests.
     authenticator: Arc<Authenticator>,
 }
@@ -70,6 +73,14 @@ struct Responder<N> {
 struct Client {
     address: Option<SocketAddr>,
     is_encrypted: bool,
+}
+
+/// Which metrics a client may read.
+#[derive(Debug, Clone, Copy)]
+enum Access {
+    All,
+    /// All but the names of users and the prefixes of quotas.
+    Anonymous,
 }
 
 /// Why a client may not read the metrics.
@@ -98,9 +109,9 @@ pub async fn serve<N: ControlPlane>(
     // During a transition, Prometheus may still be configured for plaintext.
     let is_secured = tls.as_ref().is_some_and(|tls| tls.transition().is_none());
     let is_local = listener.local_addr()?.ip().to_canonical().is_loopback();
-    let tokens = (is_secured && !is_local && !are_metrics_open).then(|| node.tokens());
+    let tokens = (is_secured && !are_metrics_open).then(|| node.tokens());
     let authenticator = Authenticator::new(node.clone(), metrics);
-    let router = routes(Responder { node, registry, tokens, authenticator });
+    let router = routes(Responder { node, registry, tokens, is_local, authenticator });
     let refused = || tracing::debug!("closed the oldest HTTP connection: connection limit reached");
     let serve_one = |stream, replaceable, stopping| {
         connection(stream, tls.clone(), replaceable, router.clone(), stopping)
@@ -176,18 +187,25 @@ async fn export_metrics<N: ControlPlane>(
     Extension(client): Extension<Client>,
     headers: HeaderMap,
 ) -> Response<String> {
-    if let Err(Denial { status, label, message }) = responder.check_access(&headers, client) {
-        responder.authenticator.record_refusal(label, client.address, &format!("/metrics: {message}"));
-        let mut response = text(status, message + "\n");
-        if status == StatusCode::UNAUTHORIZED {
-            let scheme = HeaderValue::from_static("Bearer");
-            response.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
+    let access = match responder.check_access(&headers, client) {
+        Ok(access) => access,
+        Err(Denial { status, label, message }) => {
+            responder.authenticator.record_refusal(label, client.address, &format!("/metrics: {message}"));
+            let mut response = text(status, message + "\n");
+            if status == StatusCode::UNAUTHORIZED {
+                let scheme = HeaderValue::from_static("Bearer");
+                response.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
+            }
+            return response;
         }
-        return response;
-    }
+    };
     // Formatting the metrics takes time. Let other tasks run between the requests of a client that sends many of them.
     tokio::task::yield_now().await;
-    match metrics::text(&responder.registry) {
+    let exported = match access {
+        Access::All => metrics::text(&responder.registry),
+        Access::Anonymous => metrics::anonymous_text(&responder.registry),
+    };
+    match exported {
         Ok(exported) => {
             let mut response = text(StatusCode::OK, exported);
             let content_type = HeaderValue::from_static(metrics::CONTENT_TYPE);
@@ -225,10 +243,17 @@ async fn no_route(method: Method) -> Response<String> {
 }
 
 impl<N: ControlPlane> Responder<N> {
-    /// Checks that a client may read the metrics.
-    fn check_access(&self, headers: &HeaderMap, client: Client) -> Result<(), Denial> {
+    /// Decides which metrics a client may read.
+    fn check_access(&self, headers: &HeaderMap, client: Client) -> Result<Access, Denial> {
+        match self.check_token(headers, client) {
+            Err(_) if self.is_local => Ok(Access::Anonymous),
+            checked => checked,
+        }
+    }
+
+    fn check_token(&self, headers: &HeaderMap, client: Client) -> Result<Access, Denial> {
         let refuse = |status, label, message: &str| Err(Denial { status, label, message: message.into() });
-        let Some(tokens) = &self.tokens else { return Ok(()) };
+        let Some(tokens) = &self.tokens else { return Ok(Access::All) };
         if !client.is_encrypted {
             let message =
                 "use https and a token, or set metrics.open = true in the configuration of the node";
@@ -247,7 +272,7 @@ impl<N: ControlPlane> Responder<N> {
                 "outdated_users",
                 "the users of this node are outdated",
             ),
-            Ok(login) if login.user.rules.allow(Action::Monitor) => Ok(()),
+            Ok(login) if login.user.rules.allow(Action::Monitor) => Ok(Access::All),
             Ok(login) => {
                 let message = format!("the user {} needs the rule \"monitor\"", login.user.name);
                 refuse(StatusCode::FORBIDDEN, "not_allowed", &message)

@@ -24,6 +24,7 @@ use crate::meta::ANONYMOUS;
 use crate::proto::v1::HelloRequest;
 use crate::proto::v1::kv_client::KvClient;
 use crate::proto::v1::peer_client::PeerClient;
+use crate::registry::RegistryExt as _;
 use crate::replicas::problem::{Problem, kinds};
 use crate::tls::testing::{client_channel, connect_client, node_tls, refresh};
 use crate::tls::{Tls, Transition};
@@ -287,6 +288,8 @@ async fn start_http(node: &Arc<Fake>, host: &str, are_metrics_open: bool) -> Soc
     let port = listener.local_addr().unwrap().port();
     let (registry, never) = (crate::metrics::new_registry(), std::future::pending());
     let metrics = crate::metrics::Grpc::register(&registry).unwrap();
+    let expiries = registry.gauge_vec(crate::metrics::TOKEN_EXPIRY, "Help.", &["user"]).unwrap();
+    expiries.with_label_values(&["payroll"]).set(1);
     tokio::spawn(monitoring::serve(listener, node.clone(), registry, metrics, are_metrics_open, never));
     ([127, 0, 0, 1], port).into()
 }
@@ -340,6 +343,9 @@ async fn metrics_need_tls_and_a_token_if_other_hosts_can_connect() {
 
     for (host, are_metrics_open) in [("127.0.0.1", false), ("0.0.0.0", true)] {
         let address = start_http(&node, host, are_metrics_open).await;
+        assert_eq!(plain(address, "/metrics").await.1.contains("payroll"), are_metrics_open);
+        assert_eq!(secure(address, "/metrics", Some(&other)).await.1.contains("payroll"), are_metrics_open);
+        assert!(secure(address, "/metrics", Some(&monitor)).await.1.contains("payroll"));
         assert_eq!(plain(address, "/metrics").await.0, 200);
         assert!(plain(address, "/readyz").await.1.contains("DISK_LOW"));
         assert_eq!(secure(address, "/metrics", None).await.0, 200);

@@ -6,6 +6,7 @@ use prometheus::{IntGaugeVec, Registry};
 
 use crate::cluster::users::expiry;
 use crate::meta::Users;
+use crate::metrics::{QUOTA_LIMIT, QUOTA_USED, TOKEN_EXPIRY};
 use crate::proto::v1::QuotaUsage;
 use crate::registry::RegistryExt as _;
 use crate::runtime::unix_ms;
@@ -43,14 +44,14 @@ impl TeamGauges {
             registry.gauge_vec(name, help, &[label]).map(|gauges| Series { gauges, values: BTreeMap::new() })
         };
         Ok(TeamGauges {
-            limits: series("rushkv_quota_limit_bytes", "Limit of the quota.", "prefix")?,
+            limits: series(QUOTA_LIMIT, "Limit of the quota.", "prefix")?,
             usage: series(
-                "rushkv_quota_used_bytes",
+                QUOTA_USED,
                 "Size of the keys and values below the prefix.",
                 "prefix",
             )?,
             expiries: series(
-                "rushkv_user_token_expiry_timestamp_seconds",
+                TOKEN_EXPIRY,
                 "Unix time at which the next token of the user expires, if one does.",
                 "user",
             )?,

@@ -32,12 +32,14 @@ const SECTIONS: [(&str, &str, &str); 14] = [
         "rushkv_user_",
         "Users",
         "The node that receives a call for keys counts it. `user` is the name in the audit log. The counters of a user end \
-         when it has had no connection to the node for an hour.",
+         when it has had no connection to the node for an hour. A client [without a token](../operations/monitoring.md#collect-metrics) gets only \
+         the earliest expiry, without `user`.",
     ),
     (
         "rushkv_quota_",
         "Quotas",
-        "Each node exports the usage in the whole cluster, so use `max`, not `sum`. `prefix` ends with `*`.",
+        "Each node exports the usage in the whole cluster, so use `max`, not `sum`. `prefix` ends with `*`. A client without a \
+         token gets only the fullest quota, without `prefix`.",
     ),
     ("rushkv_node_", "Node", ""),
     ("rushkv_engine_", "Storage engine", ""),

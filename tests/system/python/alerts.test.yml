@@ -443,3 +443,18 @@ tests:
             value: 1
           - labels: 'ALERTS{alertname="RushKVTokenExpiring", alertstate="firing", severity="warning", job="rushkv", user="a"}'
             value: 1
+
+  - name: a quota and a token without names
+    interval: 1m
+    input_series:
+      - {series: 'rushkv_quota_used_bytes{job="rushkv", instance="kv1"}', values: '95x20'}
+      - {series: 'rushkv_quota_limit_bytes{job="rushkv", instance="kv1"}', values: '100x20'}
+      - {series: 'rushkv_user_token_expiry_timestamp_seconds{job="rushkv", instance="kv1"}', values: '500000x20'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - labels: 'ALERTS{alertname="RushKVQuotaAlmostFull", alertstate="firing", severity="warning", job="rushkv"}'
+            value: 1
+          - labels: 'ALERTS{alertname="RushKVTokenExpiring", alertstate="firing", severity="warning", job="rushkv"}'
+            value: 1
