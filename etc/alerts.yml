@@ -17,6 +17,19 @@ groups:
           description: "Prometheus can't scrape the node. Start it, or replace it if the machine is lost."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvnodedown
 
+      # Service discovery drops the targets of deleted pods, so they are not even down. The last line matters if Prometheus
+      # has never seen a node, or not for a day.
+      - alert: RushKVClusterMissing
+        expr: |
+          (group by (job) (max_over_time(up{job=~"rushkv.*"}[1d])) unless on (job) up{job=~"rushkv.*"})
+          or on () label_replace(absent(up{job=~"rushkv.*"}), "job", "rushkv", "", "")
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus has no targets for {{ $labels.job }}"
+          description: "All nodes are gone, or service discovery does not find them. No other alert can fire for this cluster."
+          runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvclustermissing
+
       # If another process responds at the metrics address of a node that is down, every scrape succeeds, and
       # RushKVNodeDown does not fire.
       - alert: RushKVMemberMissing
@@ -56,17 +69,14 @@ groups:
       # alert.
       - alert: RushKVHighErrorRate
         expr: |
-          sum by (job, instance) (rate(rushkv_grpc_requests_total{
-            service=~"rushkv.RushKV|rushkv.v1.Kv",
-            code=~"UNAVAILABLE|UNKNOWN|DEADLINE_EXCEEDED|RESOURCE_EXHAUSTED|DATA_LOSS|INTERNAL"
-          }[3m]))
-          / sum by (job, instance) (rate(rushkv_grpc_requests_total{service=~"rushkv.RushKV|rushkv.v1.Kv"}[3m]))
+          sum by (job, instance) (rate(rushkv_grpc_failures_total[3m]))
+          / sum by (job, instance) (rate(rushkv_grpc_request_duration_seconds_count{kind=~"call|scan"}[3m]))
           > 0.05
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of its requests"
-          description: "Invalid requests and failed preconditions are not counted. The status codes show the cause."
+          description: "Invalid requests, failed preconditions and full quotas are not counted. The status codes show the cause."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvhigherrorrate
 
       - alert: RushKVFrequentRestarts

@@ -12,18 +12,66 @@ use rustc_hash::FxHashMap;
 use tonic::Code;
 
 use super::LATENCY_SECONDS;
-use crate::access::{Lifetime, METHODS, Right};
+use crate::access::{self, Lifetime, METHODS, Right};
+use crate::error::Reason;
 use crate::proto::v1::CallCounters;
 use crate::registry::RegistryExt as _;
 
 /// The number of gRPC status codes (0 to 16).
 const CODES: usize = 17;
 
+/// The codes of requests that the cluster has failed to serve. With the others, the cause is the request or its client.
+const FAILURES: [Code; 6] = [
+    Code::Unknown,
+    Code::DeadlineExceeded,
+    Code::ResourceExhausted,
+    Code::Internal,
+    Code::Unavailable,
+    Code::DataLoss,
+];
+
+/// What a method is for. Dashboards and alerts select by this label, so that they need no lists of methods.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// A read or write of a client, with one response.
+    Call,
+    /// Its duration depends on its size, and on how fast the client reads.
+    Scan,
+    /// A watch or a pipeline. It lasts until the client closes it.
+    Stream,
+    Peer,
+    /// Administration, discovery and probes.
+    Other,
+}
+
+impl Kind {
+    fn of(method: &access::Method) -> Kind {
+        match (method.right, method.lifetime) {
+            (Right::Keys, Lifetime::Unary) => Kind::Call,
+            (Right::Keys, Lifetime::Finite) => Kind::Scan,
+            (Right::Keys, _) => Kind::Stream,
+            (Right::Nodes, _) => Kind::Peer,
+            _ => Kind::Other,
+        }
+    }
+
+    fn label(self) -> &'static str {
+        match self {
+            Kind::Call => "call",
+            Kind::Scan => "scan",
+            Kind::Stream => "stream",
+            Kind::Peer => "peer",
+            Kind::Other => "other",
+        }
+    }
+}
+
 /// The metrics of one method. They are kept here so that they don't have to be looked up for each request.
 #[derive(Debug)]
 struct Method {
     service: &'static str,
     method: &'static str,
+    kind: Kind,
     seconds: Histogram,
     /// Counters by status code. They are created on first use, so that `/metrics` does not list 17 zeros per method.
     requests: [OnceLock<IntCounter>; CODES],
@@ -33,6 +81,9 @@ struct Method {
 #[derive(Debug)]
 pub struct Grpc {
     requests: IntCounterVec,
+    /// One counter for each of [`FAILURES`]. They exist from the start, or Prometheus would miss the first failures.
+    failed_calls: [IntCounter; FAILURES.len()],
+    failed_scans: [IntCounter; FAILURES.len()],
     in_flight: IntGauge,
     pub(crate) connections: IntGauge,
     refused: IntCounterVec,
@@ -54,6 +105,8 @@ pub struct CallTimer {
     started: Instant,
     code: Code,
     is_final: bool,
+    /// See [`CallTimer::set_reason`].
+    reason: Option<Reason>,
 }
 
 impl Grpc {
@@ -68,7 +121,7 @@ impl Grpc {
                 "Duration of gRPC requests, from the headers to the end of the response or stream.",
             )
             .buckets(LATENCY_SECONDS.to_vec()),
-            &["service", "method"],
+            &["service", "method", "kind"],
         )?;
         let seconds = registry.add(seconds)?;
         let access_denied = registry.counter_vec("rushkv_grpc_access_denied_total",
@@ -82,15 +135,25 @@ impl Grpc {
             access_denied.with_label_values(&[reason]);
         }
 
+        let failures = registry.counter_vec(
+            "rushkv_grpc_failures_total",
+            "Requests of the kinds call and scan that the cluster failed to serve, in whole or in part. Invalid and \
+             cancelled requests, missing rights, failed preconditions and full quotas don't count.",
+            &["kind", "code"],
+        )?;
+        let failures =
+            |kind: Kind| FAILURES.map(|code| failures.with_label_values(&[kind.label(), name(code)]));
+
         let split = |path: &'static str| path[1..].split_once('/').expect("METHODS holds /service/method");
         let methods = METHODS
             .iter()
-            .map(|method| split(method.path))
-            .chain([("unknown", "unknown")])
-            .map(|(service, method)| Method {
+            .map(|method| (split(method.path), Kind::of(method)))
+            .chain([(("unknown", "unknown"), Kind::Other)])
+            .map(|((service, method), kind)| Method {
                 service,
                 method,
-                seconds: seconds.with_label_values(&[service, method]),
+                kind,
+                seconds: seconds.with_label_values(&[service, method, kind.label()]),
                 requests: [const { OnceLock::new() }; CODES],
             })
             .collect();
@@ -98,8 +161,10 @@ impl Grpc {
         Ok(Arc::new(Grpc {
             requests: registry.counter_vec("rushkv_grpc_requests_total",
                 "Completed requests, by method and status code. HTTP requests count as their gRPC equivalents.",
-            &["service", "method", "code"],
+            &["service", "method", "kind", "code"],
         )?,
+            failed_calls: failures(Kind::Call),
+failed_scans: failures(Kind::Scan),
             in_flight: registry.gauge("rushkv_grpc_requests_in_flight", "gRPC requests in flight.")?,
             connections: registry.gauge("rushkv_grpc_connections", "Open connections to the gRPC port.")?,
             refused: registry.counter_vec("rushkv_grpc_connections_refused_total",
@@ -129,25 +194,20 @@ impl Grpc {
             started: Instant::now(),
             code: Code::Cancelled,
             is_final: false,
+            reason: None,
         }
     }
 
     /// Sums up the reads and writes of clients. Forwarded calls are not included, because they count as methods of `Peer`.
     pub fn client_calls(&self) -> CallCounters {
-        use Code::*;
-        let bounds_ms: Vec<f64> = LATENCY_SECONDS.iter().map(|it| (it * 1e6).round() / 1e3).collect();
-        let mut sum = CallCounters { at_most: vec![0; bounds_ms.len()], bounds_ms, total: 0, failed: 0 };
-        let methods = METHODS.iter().zip(&self.methods);
-        for (_, method) in
-            methods.filter(|(row, _)| (row.right, row.lifetime) == (Right::Keys, Lifetime::Unary))
-        {
+        let bounds_ms: Vec<f64> = LATENCY_SECONDS.iter().map(|bound| (bound * 1e6).round() / 1e3).collect();
+        let failed = self.failed_calls.iter().map(IntCounter::get).sum();
+        let mut sum = CallCounters { at_most: vec![0; bounds_ms.len()], bounds_ms, total: 0, failed };
+        for method in self.methods.iter().filter(|method| method.kind == Kind::Call) {
             let sample = method.seconds.metric();
             sum.total += sample.get_histogram().get_sample_count();
             for (count, bucket) in sum.at_most.iter_mut().zip(sample.get_histogram().get_bucket()) {
                 *count += bucket.cumulative_count();
-            }
-            for code in [Unknown, DeadlineExceeded, ResourceExhausted, Internal, Unavailable, DataLoss] {
-                sum.failed += method.requests[code as usize].get().map_or(0, IntCounter::get);
             }
         }
         sum
@@ -183,6 +243,22 @@ impl CallTimer {
         self.code = code;
         self.is_final = true;
     }
+
+    /// Sets why the request, or a part of it, has failed. The status does not always show that: a batch and a call of the
+    /// Go version end with `OK`, and a full quota has the same status as an overloaded node.
+    pub fn set_reason(&mut self, reason: Option<Reason>) {
+        self.reason = reason;
+    }
+
+    /// Returns the index in [`FAILURES`], if the cluster has failed to serve the request.
+    fn failure(&self) -> Option<usize> {
+        let code = match self.reason {
+            Some(Reason::QuotaExceeded) => return None,
+            Some(reason) => reason.row().grpc,
+            None => self.code,
+        };
+        FAILURES.iter().position(|failure| *failure == code)
+    }
 }
 
 impl Drop for CallTimer {
@@ -191,9 +267,15 @@ impl Drop for CallTimer {
         method.seconds.observe(self.started.elapsed().as_secs_f64());
         method.requests[self.code as usize]
             .get_or_init(|| {
-                self.metrics.requests.with_label_values(&[method.service, method.method, name(self.code)])
+                let labels = [method.service, method.method, method.kind.label(), name(self.code)];
+                self.metrics.requests.with_label_values(&labels)
             })
             .inc();
+        match (method.kind, self.failure()) {
+            (Kind::Call, Some(failure)) => self.metrics.failed_calls[failure].inc(),
+            (Kind::Scan, Some(failure)) => self.metrics.failed_scans[failure].inc(),
+            _ => {}
+        }
         self.metrics.in_flight.dec();
     }
 }
@@ -233,8 +315,7 @@ mod tests {
             grpc.call(path).answered(Code::Unimplemented);
         }
         let text = crate::metrics::text(&registry).unwrap();
-        let line =
-            "rushkv_grpc_requests_total{code=\"UNIMPLEMENTED\",method=\"unknown\",service=\"unknown\"} 4";
+        let line = "rushkv_grpc_requests_total{code=\"UNIMPLEMENTED\",kind=\"other\",method=\"unknown\",service=\"unknown\"} 4";
         assert!(text.contains(line), "{text}");
         assert!(!text.contains("Nope"), "{text}");
     }
@@ -248,6 +329,35 @@ mod tests {
         drop(call);
         assert_eq!(grpc.in_flight(), 0);
         let text = crate::metrics::text(&registry).unwrap();
-        assert!(text.contains("{code=\"CANCELLED\",method=\"Get\",service=\"rushkv.v1.Kv\"} 1"), "{text}");
+        assert!(
+            text.contains("{code=\"CANCELLED\",kind=\"call\",method=\"Get\",service=\"rushkv.v1.Kv\"} 1"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn only_what_the_cluster_fails_to_serve_to_a_client_is_a_failure() {
+        for (path, code, reason, expected) in [
+            ("/rushkv.v1.Kv/Put", Code::Ok, None, (1, 0)),
+            ("/rushkv.v1.Kv/Put", Code::Cancelled, None, (1, 0)),
+            ("/rushkv.v1.Kv/Put", Code::FailedPrecondition, Some(Reason::PreconditionFailed), (1, 0)),
+            ("/rushkv.v1.Kv/Put", Code::ResourceExhausted, Some(Reason::QuotaExceeded), (1, 0)),
+            ("/rushkv.v1.Kv/Put", Code::ResourceExhausted, Some(Reason::DiskLow), (1, 1)),
+            ("/rushkv.v1.Kv/Put", Code::ResourceExhausted, None, (1, 1)),
+            ("/rushkv.v1.Kv/BatchWrite", Code::Ok, Some(Reason::Unavailable), (1, 1)),
+            ("/rushkv.v1.Kv/Scan", Code::Unavailable, None, (0, 0)),
+            ("/rushkv.v1.Kv/Watch", Code::Unavailable, None, (0, 0)),
+            ("/rushkv.v1.Kv/Pipeline", Code::Ok, Some(Reason::Unavailable), (0, 0)),
+            ("/rushkv.v1.Peer/Call", Code::Unavailable, None, (0, 0)),
+            ("/rushkv.v1.Cluster/Info", Code::Unavailable, None, (0, 0)),
+        ] {
+            let grpc = Grpc::register(&Registry::new()).unwrap();
+            let mut call = grpc.call(path);
+            call.answered(code);
+            call.set_reason(reason);
+            drop(call);
+            let CallCounters { total, failed, .. } = grpc.client_calls();
+            assert_eq!((total, failed), expected, "{path} {code:?} {reason:?}");
+        }
     }
 }

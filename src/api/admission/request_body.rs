@@ -33,6 +33,8 @@ pub(in crate::api) struct CallGrants {
     pub bytes: Grant,
     /// For a forwarded call: the memory of its response, in the share of its user.
     pub response: OnceLock<Grant>,
+    /// Why the call, or a part of it, has failed. The entry point sets this for the metrics.
+    pub reason: OnceLock<Reason>,
 }
 
 impl CallGrants {
@@ -46,12 +48,13 @@ impl CallGrants {
             Pool::Streams => share.reserve(Resource::Streams, STREAM_BYTES)?,
             Pool::Transport => {
                 let [_place, bytes] = [Resource::Calls, Resource::Requests].map(|it| share.empty_grant(it));
-                return Ok(CallGrants { _place, response: OnceLock::new(), bytes });
+                return Ok(CallGrants { _place, response: OnceLock::new(), reason: OnceLock::new(), bytes });
             }
         };
         Ok(CallGrants {
             _place,
             response: OnceLock::new(),
+            reason: OnceLock::new(),
             bytes: share.reserve(Resource::Requests, CALL_BYTES + memory_of(headers))?,
         })
     }

@@ -85,6 +85,9 @@ impl<N: Backend> Api<N> {
         };
 
         let (bytes, error) = done.result.as_ref().map_or_else(|error| (0, Some(error)), R::sent);
+        if let Some(error) = error {
+            origin.grants.reason.get_or_init(|| error.reason);
+        }
         traffic.respond(bytes, error);
         traffic.time(method, first_key.as_deref(), since, &call.waits, error);
         done

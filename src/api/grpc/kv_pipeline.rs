@@ -16,7 +16,7 @@ use crate::api::entry::{Api, Get, check_write};
 use crate::api::wire;
 use crate::budget::deadline::Deadlines;
 use crate::budget::fair_share::Resource;
-use crate::error::{Error, Happened, Result, to_status};
+use crate::error::{Error, Happened, Result};
 use crate::kv::txn::response_bytes;
 use crate::kv::{Txn, Write};
 use crate::limits::CALL_BYTES;
@@ -208,7 +208,8 @@ fn response(
             outcome
         }
         Err((error, happened)) => {
-            counted.answered(to_status(&error).code());
+            counted.answered(error.reason.row().grpc);
+            counted.set_reason(Some(error.reason));
             Outcome::Error(kv::operation_error(error, happened))
         }
     };

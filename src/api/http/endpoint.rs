@@ -53,10 +53,11 @@ impl Endpoint {
         request: Request,
         origin: Origin,
         port: Port,
-        counted: metrics::CallTimer,
+        mut counted: metrics::CallTimer,
     ) -> Response {
         let verb = request.method().clone();
         let result = self.run(request, &origin, &port).await;
+        counted.set_reason(origin.grants.reason.get().copied());
         let Origin { connection, caller, share, grants, .. } = origin;
         let mut state = CallState {
             call: counted,

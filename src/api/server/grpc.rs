@@ -250,6 +250,7 @@ impl Dispatch {
         if let Some(FailedWith(code)) = response.extensions().get() {
             call.failed(*code);
         }
+        call.set_reason(origin.grants.reason.get().copied());
         let Origin { connection, caller, share, grants, .. } = origin;
         if method.pool == Pool::Streams {
             // The first request is gone. From now on, the pool of streams covers the memory.

@@ -45,11 +45,7 @@ impl TeamGauges {
         };
         Ok(TeamGauges {
             limits: series(QUOTA_LIMIT, "Limit of the quota.", "prefix")?,
-            usage: series(
-                QUOTA_USED,
-                "Size of the keys and values below the prefix.",
-                "prefix",
-            )?,
+            usage: series(QUOTA_USED, "Size of the keys and values below the prefix.", "prefix")?,
             expiries: series(
                 TOKEN_EXPIRY,
                 "Unix time at which the next token of the user expires, if one does.",

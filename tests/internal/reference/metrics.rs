@@ -26,7 +26,9 @@ const SECTIONS: [(&str, &str, &str); 14] = [
         "gRPC",
         "`service` and `method` are those of the API; other paths count as `unknown`. `code` is the name of the gRPC \
          status, such as `OK` or `UNAVAILABLE`. Calls that the client cancelled, or whose response it did not read, count \
-         as `CANCELLED`. The calls of the Go version report failures in the response, so they count as `OK`.",
+         as `CANCELLED`. The calls of the Go version report failures in the response, so they count as `OK`. `kind` is `call` \
+         (a read or write of a client, also within a pipeline), `scan`, `stream` (a watch or a pipeline), `peer` (from \
+         another node) or `other` (administration, discovery and probes).",
     ),
     (
         "rushkv_user_",

@@ -41,8 +41,8 @@ tests:
       - {series: 'rushkv_transport_connected{job="rushkv", instance="kv2", peer="1", class="append"}', values: '1x39 0x3 1x3 stale _x3 1x187'}
       - {series: 'rushkv_transport_connected{job="rushkv", instance="kv2", peer="3", class="append"}', values: '1x47 stale _x3 1x3 0x3 1x179'}
       # Requests fail while kv1 stops and starts: a burst of 300, a third of the requests in that minute.
-      - {series: 'rushkv_grpc_requests_total{job="rushkv", instance="kv1", service="rushkv.v1.Kv", method="Put", code="OK"}', values: '0+150x39 stale _x3 0+150x195'}
-      - {series: 'rushkv_grpc_requests_total{job="rushkv", instance="kv1", service="rushkv.v1.Kv", method="Put", code="UNAVAILABLE"}', values: '0x38 150 stale _x3 0 150x194'}
+      - {series: 'rushkv_grpc_request_duration_seconds_count{job="rushkv", instance="kv1", kind="call"}', values: '0+150x39 stale _x3 0+150x195'}
+      - {series: 'rushkv_grpc_failures_total{job="rushkv", instance="kv1", code="UNAVAILABLE"}', values: '0x38 150 stale _x3 0 150x194'}
       - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.02"}', values: '0+900x39 stale _x3 0+900x195'}
       - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.2"}', values: '0+905x39 stale _x3 0+905x195'}
       - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="+Inf"}', values: '0+905x39 stale _x3 0+905x195'}
@@ -125,6 +125,7 @@ tests:
   - name: partitions without a leader
     interval: 15s
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x20'}
       - {series: 'rushkv_node_partitions_without_leader{job="rushkv", instance="kv1"}', values: '2x20'}
       - {series: 'rushkv_node_partitions_without_leader{job="rushkv", instance="kv2"}', values: '8x20'}
       - {series: 'rushkv_cluster_has_leader{job="rushkv", instance="kv1"}', values: '1x20'}
@@ -139,6 +140,7 @@ tests:
   - name: a metadata group without a leader
     interval: 15s
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x20'}
       - {series: 'rushkv_node_partitions_without_leader{job="rushkv", instance="kv1"}', values: '8x20'}
       - {series: 'rushkv_cluster_has_leader{job="rushkv", instance="kv1"}', values: '0x20'}
       - {series: 'rushkv_cluster_has_leader{job="rushkv", instance="kv2"}', values: '0x20'}
@@ -150,15 +152,16 @@ tests:
           - labels: 'ALERTS{alertname="RushKVGroup0WithoutLeader", alertstate="firing", severity="critical", job="rushkv"}'
             value: 1
 
-  # On kv1, one in ten requests fails. On kv2, half of the requests are invalid or have failed preconditions.
+  # On kv1, one in ten requests of clients fails. On kv2, one in 25 does.
   - name: requests that fail
     interval: 15s
     input_series:
-      - {series: 'rushkv_grpc_requests_total{job="rushkv", instance="kv1", service="rushkv.v1.Kv", method="Put", code="OK"}', values: '0+90x60'}
-      - {series: 'rushkv_grpc_requests_total{job="rushkv", instance="kv1", service="rushkv.v1.Kv", method="Put", code="UNKNOWN"}', values: '0+10x60'}
-      - {series: 'rushkv_grpc_requests_total{job="rushkv", instance="kv2", service="rushkv.v1.Kv", method="Put", code="OK"}', values: '0+90x60'}
-      - {series: 'rushkv_grpc_requests_total{job="rushkv", instance="kv2", service="rushkv.v1.Kv", method="Put", code="FAILED_PRECONDITION"}', values: '0+90x60'}
-      - {series: 'rushkv_grpc_requests_total{job="rushkv", instance="kv2", service="rushkv.v1.Peer", method="Call", code="UNAVAILABLE"}', values: '0+90x60'}
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x60'}
+      - {series: 'rushkv_grpc_request_duration_seconds_count{job="rushkv", instance="kv1", kind="call"}', values: '0+100x60'}
+      - {series: 'rushkv_grpc_request_duration_seconds_count{job="rushkv", instance="kv1", kind="peer"}', values: '0+900x60'}
+      - {series: 'rushkv_grpc_failures_total{job="rushkv", instance="kv1", code="UNKNOWN"}', values: '0+10x60'}
+      - {series: 'rushkv_grpc_request_duration_seconds_count{job="rushkv", instance="kv2", kind="call"}', values: '0+100x60'}
+      - {series: 'rushkv_grpc_failures_total{job="rushkv", instance="kv2", code="UNKNOWN"}', values: '0+4x60'}
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 5m
@@ -173,6 +176,7 @@ tests:
   - name: a node that keeps restarting
     interval: 1m
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x60'}
       - {series: 'process_start_time_seconds{job="rushkv", instance="kv1"}', values: '1x9 600x9 1200x9 1800x30'}
       - {series: 'process_start_time_seconds{job="rushkv", instance="kv2"}', values: '1x9 600x9 1200x40'}
     promql_expr_test:
@@ -205,6 +209,7 @@ tests:
   - name: a node that stays impaired, and one that was for a moment
     interval: 15s
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x120'}
       - {series: 'rushkv_node_impaired{job="rushkv", instance="kv1"}', values: '0x19 1x100'}
       - {series: 'rushkv_node_impaired{job="rushkv", instance="kv2"}', values: '0x19 1x20 0x79'}
     promql_expr_test:
@@ -236,6 +241,7 @@ tests:
   - name: a replica that stays behind
     interval: 15s
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x60'}
       - {series: 'rushkv_raft_replication_lag_entries{job="rushkv", instance="kv1"}', values: '2000+50x60'}
       - {series: 'rushkv_raft_replication_lag_entries{job="rushkv-busy", instance="kv1"}', values: '900x60'}
     promql_expr_test:
@@ -250,6 +256,7 @@ tests:
   - name: a node with outdated metadata
     interval: 15s
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x120'}
       - {series: 'rushkv_cluster_epoch{job="rushkv", instance="kv1"}', values: '10+1x120'}
       - {series: 'rushkv_cluster_epoch{job="rushkv", instance="kv2"}', values: '9+1x120'}
       - {series: 'rushkv_cluster_epoch{job="rushkv", instance="kv3"}', values: '10x120'}
@@ -267,6 +274,7 @@ tests:
   - name: a disk that is low
     interval: 15s
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x20'}
       - {series: 'rushkv_node_disk_free_bytes{job="rushkv", instance="kv1"}', values: '900e6x20'}
       - {series: 'rushkv_node_disk_free_bytes{job="rushkv", instance="kv2"}', values: '1100e6x20'}
       - {series: 'rushkv_node_disk_reserve_bytes{job="rushkv", instance="kv1"}', values: '512e6x20'}
@@ -283,6 +291,7 @@ tests:
   - name: a disk that is filling up
     interval: 5m
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x96'}
       - {series: 'rushkv_node_disk_free_bytes{job="rushkv", instance="kv1"}', values: '45e9-166e6x96'}
       - {series: 'rushkv_node_disk_free_bytes{job="rushkv", instance="kv2"}', values: '45e9-41e6x96'}
       - {series: 'rushkv_node_disk_free_bytes{job="rushkv", instance="kv3"}', values: '90e9-333e6x96'}
@@ -303,6 +312,7 @@ tests:
   - name: a slow disk
     interval: 15s
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x100'}
       - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.02"}', values: '0+90x100'}
       - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.1"}', values: '0+98x100'}
       - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.2"}', values: '0+100x100'}
@@ -325,6 +335,7 @@ tests:
   - name: few file descriptors left
     interval: 15s
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x40'}
       - {series: 'process_open_fds{job="rushkv", instance="kv1"}', values: '950x40'}
       - {series: 'process_max_fds{job="rushkv", instance="kv1"}', values: '1024x40'}
       - {series: 'process_open_fds{job="rushkv", instance="kv2"}', values: '10500x40'}
@@ -339,6 +350,7 @@ tests:
   - name: replicas that differ
     interval: 15s
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x51'}
       - {series: 'rushkv_node_divergences_total{job="rushkv", instance="kv1"}', values: '0x10 1x40'}
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
@@ -350,6 +362,7 @@ tests:
   - name: a halted partition
     interval: 15s
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x10'}
       - {series: 'rushkv_node_partitions_halted{job="rushkv", instance="kv1"}', values: '1x10'}
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
@@ -362,6 +375,7 @@ tests:
   - name: a quarantined replica that is not replaced
     interval: 15s
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x60'}
       - {series: 'rushkv_node_replicas_corrupted{job="rushkv", instance="kv1"}', values: '1x60'}
       - {series: 'rushkv_node_replicas_corrupted{job="rushkv", instance="kv2"}', values: '1x12 0x47'}
     promql_expr_test:
@@ -375,6 +389,7 @@ tests:
   - name: a scrub that is overdue
     interval: 1h
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x100'}
       - {series: 'process_start_time_seconds{job="rushkv", instance="kv1"}', values: '0x100'}
       - {series: 'process_start_time_seconds{job="rushkv", instance="kv2"}', values: '0x100'}
       - {series: 'rushkv_node_scrub_last_pass_timestamp_seconds{job="rushkv", instance="kv1"}', values: '0x100'}
@@ -391,6 +406,7 @@ tests:
   - name: backups that are overdue
     interval: 1m
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x1601'}
       - {series: 'rushkv_cluster_backup_timestamp_seconds{job="rushkv", instance="kv1"}', values: '0x1600'}
       - {series: 'rushkv_cluster_backup_interval_seconds{job="rushkv", instance="kv1"}', values: '86400x1600'}
       - {series: 'rushkv_node_keys{job="rushkv", instance="kv1"}', values: '1x1600'}
@@ -429,6 +445,7 @@ tests:
   - name: one quota is almost full, and one token expires soon
     interval: 1m
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x20'}
       - {series: 'rushkv_quota_used_bytes{job="rushkv", instance="kv1", prefix="a/*"}', values: '95x20'}
       - {series: 'rushkv_quota_limit_bytes{job="rushkv", instance="kv1", prefix="a/*"}', values: '100x20'}
       - {series: 'rushkv_quota_used_bytes{job="rushkv", instance="kv1", prefix="b/*"}', values: '85x20'}
@@ -447,6 +464,7 @@ tests:
   - name: a quota and a token without names
     interval: 1m
     input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x20'}
       - {series: 'rushkv_quota_used_bytes{job="rushkv", instance="kv1"}', values: '95x20'}
       - {series: 'rushkv_quota_limit_bytes{job="rushkv", instance="kv1"}', values: '100x20'}
       - {series: 'rushkv_user_token_expiry_timestamp_seconds{job="rushkv", instance="kv1"}', values: '500000x20'}
@@ -457,4 +475,29 @@ tests:
           - labels: 'ALERTS{alertname="RushKVQuotaAlmostFull", alertstate="firing", severity="warning", job="rushkv"}'
             value: 1
           - labels: 'ALERTS{alertname="RushKVTokenExpiring", alertstate="firing", severity="warning", job="rushkv"}'
+            value: 1
+
+  - name: the targets of one of two clusters vanish
+    interval: 1m
+    input_series:
+      - {series: 'up{job="rushkv-a", instance="kv1"}', values: '1x60'}
+      - {series: 'up{job="rushkv-a", instance="kv2"}', values: '1x10 stale'}
+      - {series: 'up{job="rushkv-b", instance="kv1"}', values: '1x10 stale'}
+      - {series: 'up{job="other", instance="kv1"}', values: '1x10 stale'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 1h
+        exp_samples:
+          - labels: 'ALERTS{alertname="RushKVClusterMissing", alertstate="firing", severity="critical", job="rushkv-b"}'
+            value: 1
+
+  - name: no job has ever had a target
+    interval: 1m
+    input_series:
+      - {series: 'up{job="other", instance="kv1"}', values: '1x10'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 10m
+        exp_samples:
+          - labels: 'ALERTS{alertname="RushKVClusterMissing", alertstate="firing", severity="critical", job="rushkv"}'
             value: 1

@@ -34,6 +34,7 @@ def lint(dashboard, documented):
     must(problems, dashboard.get("id") is None, "the dashboard contains the id of a server")
     variables = {variable["name"]: variable for variable in dashboard["templating"]["list"]}
     must(problems, variables.get("datasource", {}).get("type") == "datasource", "there is no data source variable")
+    must(problems, "allValue" not in variables["job"], "all jobs would include those of other programs")
     for name, variable in variables.items():
         if variable["type"] == "query":
             uid = variable.get("datasource", {}).get("uid")
@@ -78,6 +79,8 @@ def lint_target(target, variables, documented):
     for metric, selector in re.findall(r"\b((?:rushkv|process)_\w+|up)(\{[^}]*\})?", expression):
         must(problems, 'instance=~"$instance"' in selector, f"{metric} does not select by instance")
         must(problems, 'job=~"$job"' in selector, f"{metric} does not select by job")
+        if metric.startswith(("rushkv_grpc_requests_total", "rushkv_grpc_request_duration")):
+            must(problems, "kind=" in selector, f"{metric} includes streams and the calls between nodes")
         base = re.sub(r"_(bucket|sum|count)$", "", metric)
         must(problems, metric == "up" or {metric, base} & documented, f"{metric} is not in docs/reference/metrics.md")
     return problems
