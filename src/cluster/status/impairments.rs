@@ -1,8 +1,8 @@
 //! Describes impaired nodes. Every node does so for all that it has reports from, because a node with bad links may be
 //! unable to send its own description.
 
-use super::ClusterStatus;
 use super::tracker::Subject;
+use super::{ClusterStatus, slow_majority};
 use crate::cluster::impairment::has_problem;
 use crate::proto::v1::{self, Impairment};
 use crate::replicas::problem::{Problem, kinds};
@@ -22,6 +22,13 @@ impl ClusterStatus {
 
     pub(crate) fn is_impaired(&self) -> bool {
         has_problem(&self.router.peers.impairments().own())
+    }
+
+    /// Returns a problem if the writes to some of these partitions wait for a slow disk.
+    pub(super) fn slow_partitions(&self, partitions: &[v1::Partition]) -> Option<v1::Problem> {
+        let slow = self.impaired_members().into_iter().filter(|(_, report)| report.has_slow_writes);
+        let names: Vec<String> = slow.map(|(node, _)| self.view.member_name(node)).collect();
+        slow_majority::problem(partitions, &Vec::from_iter(names.iter().map(String::as_str)))
     }
 
     pub(super) fn impairment_problems(&self) -> Vec<v1::Problem> {

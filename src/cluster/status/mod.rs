@@ -9,6 +9,7 @@ mod impairments;
 pub mod problems;
 mod readiness;
 pub mod replicas;
+mod slow_majority;
 mod tracker;
 
 use std::collections::BTreeMap;
@@ -197,6 +198,7 @@ impl ClusterStatus {
             }
             problems.push(problem.report(&[&name], since));
         }
+        problems.extend(self.slow_partitions(&partitions));
         problems.extend(balance::outlier(&partitions));
         let zones = state.critical_zones().into_iter().filter(|_| !is_excluded);
         problems.extend(zones.map(|loss| Problem::new(kinds::ZONE_LOSS_NOT_TOLERATED, loss).report(&[], 0)));

@@ -157,6 +157,13 @@ pub const GROUP0_DEGRADED: Kind = Kind {
     fix: CHECK_NODE,
 };
 
+pub const PARTITION_SLOW: Kind = Kind {
+    reason: "PARTITION_SLOW",
+    severity: Severity::Warning,
+    title: "Writes wait for the disks of {nodes}",
+    fix: "repair these disks",
+};
+
 pub const PARTITION_UNBALANCED: Kind = Kind {
     reason: "PARTITION_UNBALANCED",
     severity: Severity::Notice,

@@ -112,11 +112,13 @@ pub(super) async fn restart_check(name: Option<String>, client: &Client, printer
         return Err(Error::new(Reason::NotFound, format!("the cluster has no node \"{subject}\"")).into());
     }
     let mut reasons = Vec::new();
+    let mut warnings = Vec::new();
     for node in &asked {
         let prefix =
             if node.is_reachable { format!("{} must keep running: ", node.name) } else { String::new() };
-        let blockers = &assessment(&overview, &node.name)?.must_keep_running;
-        reasons.extend(blockers.iter().map(|blocker| format!("{prefix}{blocker}")));
+        let assessment = assessment(&overview, &node.name)?;
+        reasons.extend(assessment.must_keep_running.iter().map(|blocker| format!("{prefix}{blocker}")));
+        warnings.extend(assessment.restart_warnings.iter().filter(|_| node.is_reachable));
     }
     match printer.format() {
         Format::Json => {
@@ -129,6 +131,10 @@ pub(super) async fn restart_check(name: Option<String>, client: &Client, printer
             printer.line(&format!("{subject} can be restarted: every partition keeps a majority"))?
         }
         _ => reasons.iter().try_for_each(|reason| printer.line(reason))?,
+    }
+    printer.flush()?;
+    for warning in warnings {
+        printer.message(&format!("warning: {warning}"));
     }
     Ok(exit(reasons.is_empty()))
 }

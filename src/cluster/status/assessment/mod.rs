@@ -5,7 +5,7 @@ mod problems;
 
 pub use problems::{has_leaders, is_healthy};
 
-use super::ClusterInfo;
+use super::{ClusterInfo, slow_majority};
 use crate::proto::v1;
 
 /// A replica counts as missing if it has not responded for more than this time, which is about ten heartbeats.
@@ -19,6 +19,11 @@ pub fn overview(ClusterInfo { summary, nodes, partitions }: ClusterInfo) -> v1::
     let assess = |node: &v1::Node| {
         let assessment = v1::NodeAssessment {
             must_keep_running: problems::all_blockers(node, &nodes, &partitions, &summary.problems),
+            restart_warnings: Vec::from_iter(slow_majority::restart_warning(
+                &node.name,
+                &partitions,
+                &summary.problems,
+            )),
             is_down: is_down(node, &nodes, &partitions),
             lag: lag(&partitions, &node.name),
             can_hand_over: can_hand_over(node, &nodes, &partitions),
@@ -93,7 +98,7 @@ fn is_down(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) ->
 }
 
 /// Returns whether a partition accepts writes while these nodes are down, without waiting for a replica to catch up.
-fn serves_without(partition: &v1::Partition, nodes: &[&str]) -> bool {
+pub(super) fn serves_without(partition: &v1::Partition, nodes: &[&str]) -> bool {
     // A majority of all voters may not be a majority of the old ones, or of the new ones.
     if partition.leader.is_empty() || partition.is_joint {
         return false;
