@@ -43,6 +43,11 @@ use tracker::Subject;
 /// Timeout for responses from the other nodes.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// A group also lacks a leader for the milliseconds of a handover, and the nodes describe themselves at different moments.
+/// So if a leader has been missing for less than `CONFIRM_AGE_MS`, the nodes are asked again after this pause.
+const CONFIRM_PAUSE: Duration = Duration::from_millis(200);
+const CONFIRM_AGE_MS: u64 = 2000;
+
 /// Maximum number of addresses in the URL for clients. Clients discover the remaining addresses through these nodes.
 const URL_ADDRESSES_MAX: usize = 5;
 
@@ -121,9 +126,21 @@ impl ClusterStatus {
         })
     }
 
+    /// Returns the state of the cluster. A handover between leaders does not count as a problem.
+    pub async fn cluster_info(&self) -> Result<ClusterInfo> {
+        let info = self.collect().await?;
+        let missing = info.summary.problems.iter().filter(|problem| assessment::is_leader_missing(problem));
+        let since = missing.map(|problem| problem.since_unix_ms).min();
+        if since.is_none_or(|since| unix_ms().saturating_sub(since) >= CONFIRM_AGE_MS) {
+            return Ok(info);
+        }
+        tokio::time::sleep(CONFIRM_PAUSE).await;
+        self.collect().await
+    }
+
     /// Returns the state of the cluster, based on what this node knows and on what other nodes report within
     /// [`DESCRIBE_TIMEOUT`].
-    pub async fn cluster_info(&self) -> Result<ClusterInfo> {
+    async fn collect(&self) -> Result<ClusterInfo> {
         let cluster = self.view.require_cluster()?;
         let local_member = self.view.local_member().ok_or_else(|| self.view.no_leader(GroupId::META))?;
         let state = &cluster.state;
@@ -205,6 +222,7 @@ impl ClusterStatus {
         problems
             .extend(self.notices().into_iter().filter(|_| !is_excluded).map(|notice| notice.report(&[], 0)));
         problems.iter_mut().for_each(name_nodes);
+        assessment::sort_causes_first(&mut problems);
         balance::set_shares(&mut nodes, &partitions);
         let summary = v1::InfoResponse {
             cluster_id: state.cluster_id.clone(),

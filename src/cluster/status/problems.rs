@@ -391,15 +391,20 @@ impl ClusterStatus {
     }
 
     /// Returns the partitions that have a replica on this node, but no live leader that this node knows of. Ignores
-    /// quarantined replicas, which receive no messages and are reported as a separate problem.
+    /// quarantined replicas, which receive no messages and are reported as a separate problem. Also ignores replicas that
+    /// move away, because the leader stops sending to them before they are destroyed.
     pub(crate) fn partitions_without_leader(&self) -> Vec<PartitionId> {
         let cluster = self.view.cluster();
         let is_created = |id: &PartitionId| {
             let partition = cluster.as_ref().and_then(|cluster| cluster.state.partitions.get(id));
             partition.is_some_and(|partition| partition.creation == CreationState::Created)
         };
+        let moves_away = |id: PartitionId, replica: &Replica| {
+            let here = replica.group.key().replica;
+            cluster.as_ref().is_some_and(|cluster| !cluster.state.current_replicas(id).contains(&here))
+        };
         (self.replicas.all().into_iter())
-            .filter(|(_, replica)| replica.group.damage().is_none())
+            .filter(|(id, replica)| replica.group.damage().is_none() && !moves_away(*id, replica))
             .filter(|(id, replica)| {
                 let status = replica.group.status();
                 // A new replica does not know the members of its group until the leader has added it.

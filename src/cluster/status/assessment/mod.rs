@@ -3,7 +3,7 @@
 
 mod problems;
 
-pub use problems::{has_leaders, is_healthy};
+pub use problems::{has_leaders, is_healthy, is_leader_missing, sort_causes_first};
 
 use super::{ClusterInfo, slow_majority};
 use crate::proto::v1;

@@ -24,6 +24,26 @@ const NODE_STATES: [Kind; 3] = [kinds::NODE_AWAY, kinds::REPLICAS_MOVING, kinds:
 /// Problems that follow from a node that does not respond.
 const CONSEQUENCES: [Kind; 2] = [kinds::GROUP0_DEGRADED, kinds::PARTITION_DEGRADED];
 
+/// Problems that are not critical, but can take the majority from a group.
+const OUTAGE_CAUSES: [Kind; 5] = [
+    kinds::NODE_UNREACHABLE,
+    kinds::NODE_AWAY,
+    kinds::LINK_BAD,
+    kinds::REPLICA_DOUBTFUL,
+    kinds::REPLICA_QUARANTINED,
+];
+
+/// Problems that always have another one as their cause, and end with it.
+const SYMPTOMS: [Kind; 7] = [
+    kinds::PARTITION_WITHOUT_LEADER,
+    kinds::GROUP0_WITHOUT_LEADER,
+    kinds::TRANSACTION_BLOCKED,
+    kinds::USERS_OUTDATED,
+    kinds::PARTITION_DEGRADED,
+    kinds::GROUP0_DEGRADED,
+    kinds::PARTITION_SLOW,
+];
+
 fn is_one_of(problem: &v1::Problem, kinds: &[Kind]) -> bool {
     kinds.iter().any(|kind| problem.reason == kind.reason)
 }
@@ -35,11 +55,27 @@ pub fn is_healthy(problems: &[v1::Problem]) -> bool {
 
 /// Returns whether every group has a leader, and therefore a majority.
 pub fn has_leaders(problems: &[v1::Problem]) -> bool {
-    let without_leader = [kinds::GROUP0_WITHOUT_LEADER, kinds::PARTITION_WITHOUT_LEADER];
-    !problems.iter().any(|problem| is_one_of(problem, &without_leader))
+    !problems.iter().any(is_leader_missing)
 }
 
-/// Returns one problem for each node that does not respond, followed by the problems that have other causes.
+pub fn is_leader_missing(problem: &v1::Problem) -> bool {
+    is_one_of(problem, &[kinds::GROUP0_WITHOUT_LEADER, kinds::PARTITION_WITHOUT_LEADER])
+}
+
+/// Sorts problems in the order in which to fix them: by severity, but each cause before its symptoms.
+pub fn sort_causes_first(problems: &mut [v1::Problem]) {
+    problems.sort_by_key(|problem| match (problem.severity(), is_one_of(problem, &SYMPTOMS)) {
+        (v1::Severity::Critical, false) => 0,
+        _ if is_one_of(problem, &OUTAGE_CAUSES) => 1,
+        (v1::Severity::Critical, true) => 2,
+        (v1::Severity::Notice, _) => 6,
+        _ if is_one_of(problem, &HARMLESS) => 5,
+        (_, false) => 3,
+        (_, true) => 4,
+    });
+}
+
+/// Returns one problem for each node that does not respond, and the problems that have other causes.
 pub(super) fn combined(problems: Vec<v1::Problem>) -> Vec<v1::Problem> {
     let (mut rows, mut others): (Vec<v1::Problem>, Vec<v1::Problem>) =
         problems.into_iter().partition(|problem| problem.reason == kinds::NODE_UNREACHABLE.reason);
@@ -52,6 +88,7 @@ pub(super) fn combined(problems: Vec<v1::Problem>) -> Vec<v1::Problem> {
         absorb(row, &related);
     }
     rows.extend(others);
+    sort_causes_first(&mut rows);
     rows
 }
 
@@ -198,6 +235,21 @@ mod tests {
         let problem = |kind| Problem::new(kind, "").report(&[], 0);
         assert!(is_healthy(&[]) && is_healthy(&HARMLESS.map(problem)));
         assert!(!is_healthy(&[problem(kinds::NOT_SECURED), problem(kinds::DISK_LOW)]));
+    }
+
+    #[test]
+    fn causes_come_before_their_symptoms() {
+        let expected = [
+            kinds::VOTER_MISSING,
+            kinds::NODE_UNREACHABLE,
+            kinds::PARTITION_WITHOUT_LEADER,
+            kinds::DISK_SLOW,
+            kinds::PARTITION_SLOW,
+            kinds::NOT_SECURED,
+            kinds::REPLICAS_MOVING,
+        ]
+        .map(|kind| Problem::new(kind, "").report(&[kind.reason], 0));
+        assert_eq!(combined(expected.iter().rev().cloned().collect()), expected);
     }
 
     #[test]
