@@ -73,6 +73,8 @@ async fn a_full_quota_refuses_only_what_adds_data() {
     }
     expect_usage(&node, &[0]).await;
     client.write(put(&new, 10)).await.unwrap();
+    let calls = client.overview().await.unwrap().nodes.remove(0).calls.unwrap();
+    assert!(calls.total > 0 && calls.failed == 0, "a full quota is no failure of the cluster: {calls:?}");
     node.stop().await;
 }
 

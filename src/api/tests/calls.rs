@@ -19,7 +19,7 @@ use crate::api::admission::request_body::CallGrants;
 use crate::api::deadline::Clock;
 use crate::api::grpc::{kv, legacy};
 use crate::budget::fair_share::Pools;
-use crate::error::{Error, Happened, from_status};
+use crate::error::{Error, Happened, Reason, from_status};
 use crate::proto::original::rush_kv_client::RushKvClient;
 use crate::proto::original::rush_kv_server::RushKv as _;
 use crate::proto::v1::cluster_client::ClusterClient;
@@ -113,6 +113,22 @@ async fn headers_over_the_limit_are_refused() {
     kv.put(request).await.unwrap_err();
     assert!(server.node.records.lock().is_empty());
     kv.put(put("k", "v")).await.unwrap();
+}
+
+#[tokio::test]
+async fn failures_are_counted_by_their_reason_and_not_by_the_status() {
+    let server = Server::start(Options::default()).await;
+    let (mut kv, mut original) = (server.kv().await, RushKvClient::new(server.channel().await));
+    for reason in [Reason::QuotaExceeded, Reason::DiskLow] {
+        *server.node.write_error.lock() = Some(Error::new(reason, "an error of the node"));
+        kv.put(put("k", "v")).await.unwrap_err();
+        let operation = Some(v1::write_operation::Operation::Put(put("k", "v")));
+        let operations = vec![v1::WriteOperation { operation }];
+        kv.batch_write(v1::BatchWriteRequest { operations, ..Default::default() }).await.unwrap();
+        original.put(original_proto::PutRequest { key: "k".into(), value: "v".into() }).await.unwrap();
+    }
+    server.eventually(&["rushkv_grpc_requests_in_flight "], 0.0).await;
+    server.eventually(&["rushkv_grpc_failures_total{", "RESOURCE_EXHAUSTED", "\"call\""], 3.0).await;
 }
 
 #[tokio::test]

@@ -41,7 +41,10 @@ def lint(name, rule):
 def fired():
     """Return the labels of each alert that a unit test expects to fire, by the alert's name."""
     found = re.findall(r"ALERTS\{alertname=\"(\w+)\"(.*?)\}", TESTS.read_text(encoding="utf-8"))
-    return {name: set(re.findall(r"(\w+)=", labels)) for name, labels in found}
+    by_name = {}
+    for name, labels in found:
+        by_name.setdefault(name, set()).update(re.findall(r"(\w+)=", labels))
+    return by_name
 
 
 def links(text):

@@ -10,6 +10,8 @@ import time
 import urllib.parse
 import urllib.request
 
+import pytest
+
 from harness import REPO, Cluster, Failed, ctl, free_port, poll, run
 from monitoring import DASHBOARDS, documented, panels_of
 
@@ -159,6 +161,22 @@ def queries(subtests, prometheus):
                     assert found, f"no data for {expression}"
 
 
+def tile_counter(prometheus: Prometheus, title: str) -> float:
+    """Return the total of the first counter whose rate a tile of the overview shows."""
+    panel = next(panel for panel in panels_of(DASHBOARDS["overview.json"]) if panel["title"] == title)
+    selector = re.search(r"rate\((\w+\{.*?\})", panel["targets"][0]["expr"])[1]
+    return float(prometheus.ask("query", query=substitute(f"sum({selector})"))["result"][0]["value"][1])
+
+
+def tiles_count_a_known_load(prometheus: Prometheus, port: int) -> None:
+    """Send 12 gets of missing keys to a cluster that has had no clients. The node forwards most of them."""
+    for number in range(12):
+        with pytest.raises(urllib.error.HTTPError, match="404"):
+            urllib.request.urlopen(f"http://127.0.0.1:{port}/v1/kv/missing-{number}", timeout=30)
+    poll("the gets are counted", lambda: tile_counter(prometheus, "Requests per second") >= 12, 30)
+    assert [tile_counter(prometheus, title) for title in ("Requests per second", "Error rate")] == [12, 0]
+
+
 def exported(node):
     status, body = node.get("/metrics")
     assert status == 200, f"/metrics: {status}"
@@ -237,6 +255,9 @@ def test_a_cluster_under_load(subtests, scratch):
         try:
             # Prometheus scrapes the nodes with the configuration example.
             poll("a scrape", prometheus.scraped, 30, every=0.3)
+
+            with subtests.test("the tiles count the requests of clients, and no others"):
+                tiles_count_a_known_load(prometheus, nodes[0].port)
 
             # The load runs.
             load(nodes, 14)
