@@ -232,7 +232,8 @@ groups:
           description: "A scrub should finish once a day. Without it, corrupted records are only found when they are read."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvscruboverdue
 
-      # The interval is that of rushkvctl backup run, or a day. A backup that is dated in the future counts as overdue.
+      # The metrics are those of the target that is furthest behind. The interval is that of rushkvctl backup run, or a day.
+      # A backup that is dated in the future counts as overdue.
       - alert: RushKVBackupOverdue
         expr: |
           (

@@ -96,6 +96,29 @@ impl Backups {
         Ok(Cut { metadata, partitions, at_unix_ms: unix_ms() })
     }
 
+    /// Returns the interval to record with a point. A single backup keeps that of the runner, whose points are still due.
+    pub fn interval_ms(&self, target: u32, reported_ms: u64) -> u64 {
+        let of_runner =
+            || Some(self.view.cluster()?.state.backups.targets.get(&target)?.verified()?.interval_ms);
+        if reported_ms == 0 { of_runner().unwrap_or(0) } else { reported_ms }
+    }
+
+    /// Answers `Backup.ForgetTarget`. Returns whether the target was known.
+    pub async fn forget(&self, id: u32, by: &Actor, deadline: Deadline) -> Result<bool> {
+        let metadata = self.view.metadata()?;
+        let target = metadata.backups.targets.get(&id);
+        if let Some(runner) = target.and_then(|target| target.runner(unix_ms())) {
+            let message = format!(
+                "the runner {runner} has the lease for the target {id:08x}; stop it or, if it has died, try again in 30 seconds"
+            );
+            return Err(Error::new(Reason::ClusterRefused, message));
+        }
+        let (action, forget) =
+            (format!("backup forget {id:08x}"), Command::Backup(BackupCommand::Forget(id)));
+        self.router.metadata.change_audited(by, &action, forget, deadline).await?;
+        Ok(target.is_some())
+    }
+
     /// Fails unless the cluster has no keys, or is being restored.
     pub async fn check_restore(&self, deadline: Deadline) -> Result<Cut> {
         let cut = self.describe(self.view.metadata()?, deadline).await?;

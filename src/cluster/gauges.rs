@@ -22,6 +22,7 @@ use crate::raft::{Role, Status};
 use crate::registry::RegistryExt as _;
 use crate::replicas::identity::Identity;
 use crate::replicas::{ClusterView, Replicas};
+use crate::runtime::unix_ms;
 use crate::storage::Sizes;
 use crate::types::{LogKey, ReplicaId};
 
@@ -158,15 +159,16 @@ teams: teams::TeamGauges::register(registry)?,
             )?,
             backup_time: gauge(
                 "rushkv_cluster_backup_timestamp_seconds",
-                "Unix time of the newest verified backup, or 0 if there is none or it was lost.",
+                "Unix time of the newest verified backup, or 0 if there is none or it was lost. With continuous backups, it is \
+                 that of the target that is furthest behind.",
             )?,
             backup_interval: gauge(
                 "rushkv_cluster_backup_interval_seconds",
-                "Time after the newest backup at which the next one is due: --point-every, or a day.",
+                "Time after that backup at which the next one is due: --point-every, or a day.",
             )?,
             backup_failing_targets: gauge(
                 "rushkv_cluster_backup_failing_targets",
-                "Backup targets whose newest point can't be restored.",
+                "Backup targets whose newest point can't be restored, or whose runner died before the first one.",
             )?,
             partitions: gauge("rushkv_cluster_partitions", "Partitions that serve keys.")?,
             partitions_wanted: gauge(
@@ -261,11 +263,13 @@ teams: teams::TeamGauges::register(registry)?,
         set(&self.epoch, epoch);
         set(&self.partitions, state.map_or(0, |state| state.generations().len() as u64));
         set(&self.partitions_wanted, state.map_or(0, |state| state.partitions_wanted.into()));
-        let backup = state.and_then(|state| state.backups.newest());
+        let backup = state.and_then(|state| state.backups.most_urgent(unix_ms()));
         set(&self.backup_time, backup.map_or(0, |point| point.at / 1000));
         let interval = backup.map(|point| point.interval_ms / 1000).filter(|seconds| *seconds > 0);
         set(&self.backup_interval, interval.unwrap_or(86_400));
-        set(&self.backup_failing_targets, state.map_or(0, |state| state.backups.problems().count() as u64));
+        let failing =
+            |backups: &meta::Backups| backups.problems().count() + backups.abandoned(unix_ms()).count();
+        set(&self.backup_failing_targets, state.map_or(0, |state| failing(&state.backups) as u64));
         let meta = local_member.map(|local_member| (local_member.meta.key(), local_member.meta.status()));
         let has_leader = meta.as_ref().is_some_and(|(_, status)| status.live_leader().is_some());
         set(&self.has_leader, u64::from(has_leader));

@@ -44,6 +44,11 @@ impl Client {
         self.query(request, |channel, it| async move { client(channel).report_backup(it).await }).await
     }
 
+    pub async fn forget_target(&self, request: v1::ForgetTargetRequest) -> Result<v1::ForgetTargetResponse> {
+        self.query(request, |channel, request| async move { client(channel).forget_target(request).await })
+            .await
+    }
+
     pub async fn begin_restore(&self, request: v1::BeginRestoreRequest) -> Result<v1::BeginRestoreResponse> {
         self.query(request, |channel, it| async move { client(channel).begin_restore(it).await }).await
     }

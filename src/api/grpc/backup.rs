@@ -78,6 +78,7 @@ impl Backup for NodeService {
         let v1::ReportBackupRequest { target, url_hash, finding, .. } = request;
         let finding = match finding {
             Some(WireFinding::Verified(v1::VerifiedPoint { point, at_unix_ms, interval_ms })) => {
+                let interval_ms = self.node.backups.interval_ms(target, interval_ms);
                 Finding::Verified(VerifiedPoint { point, at: at_unix_ms, interval_ms })
             }
             Some(WireFinding::Problem(problem)) => Finding::Problem(problem),
@@ -90,6 +91,15 @@ impl Backup for NodeService {
                 .await
                 .map(|_| v1::ReportBackupResponse {}),
         )
+    }
+
+    async fn forget_target(
+        &self,
+        request: Request<v1::ForgetTargetRequest>,
+    ) -> RpcResult<v1::ForgetTargetResponse> {
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let forgotten = limit.write(self.node.backups.forget(request.get_ref().target, &by, limit.node));
+        respond(forgotten.await.map(|existed| v1::ForgetTargetResponse { existed }))
     }
 
     async fn begin_restore(

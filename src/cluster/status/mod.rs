@@ -3,6 +3,7 @@
 
 pub mod absence;
 pub mod assessment;
+mod backups;
 mod balance;
 mod doubts;
 mod impairments;
@@ -217,6 +218,7 @@ impl ClusterStatus {
         }
         problems.extend(self.slow_partitions(&partitions));
         problems.extend(balance::outlier(&partitions));
+        problems.extend(backups::overdue(&state.backups, unix_ms()).into_iter().filter(|_| !is_excluded));
         let zones = state.critical_zones().into_iter().filter(|_| !is_excluded);
         problems.extend(zones.map(|loss| Problem::new(kinds::ZONE_LOSS_NOT_TOLERATED, loss).report(&[], 0)));
         problems

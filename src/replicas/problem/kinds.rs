@@ -206,6 +206,13 @@ pub const BACKUP_FAILING: Kind = Kind {
     fix: "follow the message, or repair the target; backup run then makes a new backup, and its log says how far it is",
 };
 
+pub const BACKUP_OVERDUE: Kind = Kind {
+    reason: "BACKUP_OVERDUE",
+    severity: Severity::Warning,
+    title: "Backups to a target have stopped",
+    fix: "start its rushkvctl backup run again, or read the log of that",
+};
+
 pub const CLUSTER_AWAITS_RESTORE: Kind = Kind {
     reason: "CLUSTER_AWAITS_RESTORE",
     severity: Severity::Critical,

@@ -1999,6 +1999,9 @@ pub struct NodeAssessment {
     /// Whether the node leads a group that another node could take over now.
     #[prost(bool, tag = "4")]
     pub can_hand_over: bool,
+    /// What else clients would notice while the node is down, such as writes that wait for a slow disk.
+    #[prost(string, repeated, tag = "5")]
+    pub restart_warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InfoRequest {}
@@ -6960,6 +6963,18 @@ pub struct VerifiedPoint {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportBackupResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForgetTargetRequest {
+    /// As in BackupTarget.
+    #[prost(uint32, tag = "1")]
+    pub target: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForgetTargetResponse {
+    /// False if the cluster did not know the target, for example because the call was repeated.
+    #[prost(bool, tag = "1")]
+    pub existed: bool,
+}
 /// What a restore needs to resume with the same result.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Restore {
@@ -7263,6 +7278,31 @@ pub mod backup_client {
                 .insert(GrpcMethod::new("rushkv.v1.Backup", "ReportBackup"));
             self.inner.unary(req, path, codec).await
         }
+        /// Stops expecting backups in a target. Its files stay. Fails while a runner has its lease.
+        pub async fn forget_target(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ForgetTargetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ForgetTargetResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Backup/ForgetTarget",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Backup", "ForgetTarget"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Closes a cluster without keys to its clients. Repeat the call to resume. Like the next three calls, it also needs the
         /// rule "write *".
         pub async fn begin_restore(
@@ -7408,6 +7448,14 @@ pub mod backup_server {
             request: tonic::Request<super::ReportBackupRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ReportBackupResponse>,
+            tonic::Status,
+        >;
+        /// Stops expecting backups in a target. Its files stay. Fails while a runner has its lease.
+        async fn forget_target(
+            &self,
+            request: tonic::Request<super::ForgetTargetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ForgetTargetResponse>,
             tonic::Status,
         >;
         /// Closes a cluster without keys to its clients. Repeat the call to resume. Like the next three calls, it also needs the
@@ -7683,6 +7731,51 @@ pub mod backup_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReportBackupSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Backup/ForgetTarget" => {
+                    #[allow(non_camel_case_types)]
+                    struct ForgetTargetSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::ForgetTargetRequest>
+                    for ForgetTargetSvc<T> {
+                        type Response = super::ForgetTargetResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ForgetTargetRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::forget_target(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ForgetTargetSvc(inner);
                         let codec = crate::proto::codec::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

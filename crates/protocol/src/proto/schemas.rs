@@ -21,6 +21,7 @@ static DECLARED_USER: Schema = Schema { name: "DeclaredUser", fields: &[(1, None
 static DELETE_REQUEST: Schema = Schema { name: "DeleteRequest", fields: &[(1, None), (2, Some(&PRECONDITION)), (3, None), (4, None)] };
 static DRAIN_REQUEST: Schema = Schema { name: "DrainRequest", fields: &[(1, None), (2, None)] };
 static FINISH_RESTORE_REQUEST: Schema = Schema { name: "FinishRestoreRequest", fields: &[(1, None), (2, None), (3, Some(&SAVED_USER)), (4, Some(&SETTING)), (5, Some(&SAVED_REVOCATIONS)), (6, Some(&QUOTA))] };
+static FORGET_TARGET_REQUEST: Schema = Schema { name: "ForgetTargetRequest", fields: &[(1, None)] };
 static GET_REQUEST: Schema = Schema { name: "GetRequest", fields: &[(1, None), (2, None), (3, None)] };
 static IDENTIFY_REQUEST: Schema = Schema { name: "IdentifyRequest", fields: &[] };
 static IMPORT_RECORDS_REQUEST: Schema = Schema { name: "ImportRecordsRequest", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, Some(&CHANGE))] };
@@ -118,6 +119,7 @@ fn schema_of<M: 'static>() -> Option<&'static Schema> {
     if TypeId::of::<M>() == TypeId::of::<v1::ReadChangesRequest>() { return Some(&READ_CHANGES_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::LeaseTargetRequest>() { return Some(&LEASE_TARGET_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ReportBackupRequest>() { return Some(&REPORT_BACKUP_REQUEST); }
+    if TypeId::of::<M>() == TypeId::of::<v1::ForgetTargetRequest>() { return Some(&FORGET_TARGET_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::BeginRestoreRequest>() { return Some(&BEGIN_RESTORE_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ClearPartitionRequest>() { return Some(&CLEAR_PARTITION_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ImportRecordsRequest>() { return Some(&IMPORT_RECORDS_REQUEST); }

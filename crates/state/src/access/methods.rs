@@ -106,6 +106,7 @@ pub const METHODS: &[Method] = {
         row("/rushkv.v1.Backup/BeginRestore",          ChangeUsers, Write, Small, Calls,     Unary),
         row("/rushkv.v1.Backup/ClearPartition",        ChangeUsers, Write, Small, Calls,     Unary),
         row("/rushkv.v1.Backup/FinishRestore",         ChangeUsers, Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Backup/ForgetTarget",          Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Backup/ImportRecords",         ChangeUsers, Write, Small, Calls,     Unary),
         row("/rushkv.v1.Backup/LeaseTarget",           Backup,      Write, Small, Calls,     Unary),
         row("/rushkv.v1.Backup/ReadChanges",           Backup,      Read,  Large, Calls,     Unary),

@@ -15,6 +15,9 @@ const LEASES_MAX: usize = 8;
 /// How many targets are remembered. It is above [`LEASES_MAX`], so that one without a runner can be forgotten.
 const TARGETS_MAX: usize = 16;
 
+/// How long after its time a point may still arrive, apart from a twentieth of its interval. `RushKVBackupOverdue` allows the same.
+const DELAY_MAX_MS: u64 = 120_000;
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Backups {
     /// The clusters that this one was restored or recovered from, starting with the oldest.
@@ -96,6 +99,19 @@ pub enum BackupCommand {
         quotas: QuotaLimits,
         settings: Settings,
     },
+    /// Removes a target that the operator has given up, so that it no longer counts as overdue or failing.
+    Forget(u32),
+}
+
+impl VerifiedPoint {
+    /// Returns how late the next point is. A point that is dated in the future counts like an old one.
+    fn delay_ms(&self, now: u64) -> i128 {
+        i128::from(now.abs_diff(self.at)) - i128::from(self.interval_ms) * 21 / 20
+    }
+
+    pub fn is_overdue(&self, now: u64) -> bool {
+        self.delay_ms(now) > DELAY_MAX_MS.into()
+    }
 }
 
 impl Target {
@@ -113,7 +129,8 @@ impl Target {
         }
     }
 
-    fn runner(&self, now: u64) -> Option<&str> {
+    /// Returns the runner that has the lease.
+    pub fn runner(&self, now: u64) -> Option<&str> {
         // Use `abs_diff`, so that a clock that was far ahead does not stop the backups for years.
         let (runner, _) = self.lease.as_ref().filter(|(_, at)| now.abs_diff(*at) < LEASE_MS)?;
         Some(runner)
@@ -129,6 +146,32 @@ impl Backups {
     /// Returns the point that was reported last, among those that are not known to be lost.
     pub fn newest(&self) -> Option<&VerifiedPoint> {
         self.targets.values().filter(|it| it.verified().is_some()).max_by_key(|it| it.report)?.verified()
+    }
+
+    /// Returns the last point of each target that a runner has written to. Only [`BackupCommand::Forget`] ends the wait for
+    /// the next one: a runner that was stopped by accident looks like one that was stopped for good.
+    pub fn continuous(&self) -> impl Iterator<Item = (u32, &VerifiedPoint)> {
+        let points = self.targets.iter().filter_map(|(id, target)| Some((*id, target.verified()?)));
+        points.filter(|(_, point)| point.interval_ms > 0)
+    }
+
+    /// Returns the point of the continuous target that is furthest behind or, if there is none, the newest single backup.
+    pub fn most_urgent(&self, now: u64) -> Option<&VerifiedPoint> {
+        let points = self.continuous().map(|(_, point)| point);
+        points.max_by_key(|point| point.delay_ms(now)).or_else(|| self.newest())
+    }
+
+    /// Returns the targets that have neither a finding nor a runner, and no successor at their URL. Either a report about
+    /// another target has cleared their problem, or their runner died before its first point.
+    pub fn abandoned(&self, now: u64) -> impl Iterator<Item = u32> {
+        let is_replaced = |old: &Target| {
+            self.targets.values().any(|new| new.url_hash == old.url_hash && new.report > old.report)
+        };
+        let is_abandoned = move |target: &Target| {
+            let was_used = target.report > 0 || target.lease.is_some();
+            was_used && target.finding.is_none() && target.runner(now).is_none() && !is_replaced(target)
+        };
+        self.targets.iter().filter(move |(_, target)| is_abandoned(target)).map(|(id, _)| *id)
     }
 
     /// Returns the problem of each target that has one.
@@ -169,6 +212,15 @@ impl Backups {
         }
     }
 
+    /// Returns whether the target was known. The targets that it has replaced go with it, or they would count as abandoned.
+    fn forget(&mut self, id: u32) -> bool {
+        let Some(forgotten) = self.targets.remove(&id) else { return false };
+        self.targets.retain(|_, old| {
+            old.url_hash != forgotten.url_hash || old.report >= forgotten.report || old.finding.is_some()
+        });
+        true
+    }
+
     fn release(&mut self, id: u32, runner: &str) {
         if let Some(target) = self.targets.get_mut(&id) {
             target.lease.take_if(|(holder, _)| holder == runner);
@@ -180,7 +232,7 @@ impl Backups {
             return;
         }
         if let Finding::Verified(_) = finding {
-            // The operator has moved on from the targets that nobody uses. One at the same URL is no longer there.
+            // A target at the same URL is no longer there. The others that nobody uses count as abandoned from now on.
             let is_unused = |target: &&mut Target| target.runner(now).is_none();
             for unused in self.targets.values_mut().filter(is_unused) {
                 if unused.problem().is_some() || unused.url_hash == url_hash {
@@ -211,6 +263,10 @@ impl State {
             }
             BackupCommand::Report { target, url_hash, finding, now } => {
                 backups.report(target, url_hash, finding, now)
+            }
+            BackupCommand::Forget(target) => {
+                // The audit log only records commands that change the epoch.
+                self.epoch.0 += u64::from(backups.forget(target));
             }
             BackupCommand::BeginRestore { restore, revision_base } => {
                 self.begin_restore(restore, revision_base)?
@@ -289,8 +345,11 @@ mod tests {
         backups.report(2, 20, verified(6), 0);
         assert_eq!(summary(&backups), (Some(6), 0));
         backups.report(3, 20, verified(7), 0);
+        assert_eq!(Vec::from_iter(backups.abandoned(0)), [1]);
         backups.report(3, 20, Finding::Problem("gone".into()), 0);
         assert_eq!(summary(&backups), (None, 1), "the second target was at the same URL");
+        assert!(backups.forget(1) && backups.forget(3) && !backups.forget(3));
+        assert!(backups.targets.is_empty());
     }
 
     #[test]
@@ -309,5 +368,25 @@ mod tests {
         assert_eq!(backups.targets.len(), TARGETS_MAX);
         backups.lease(0, 0, "second".into(), LEASE_MS - 1).unwrap_err();
         backups.lease(0, 0, "second".into(), LEASE_MS).unwrap();
+    }
+
+    #[test]
+    fn the_continuous_target_that_is_furthest_behind_counts_until_it_is_forgotten() {
+        let point = |at, interval_ms| Finding::Verified(VerifiedPoint { point: "p".into(), at, interval_ms });
+        let mut backups = Backups::default();
+        backups.report(1, 10, point(1000, 2000), 0);
+        backups.report(2, 20, point(500, 600_000), 0);
+        backups.report(3, 30, verified(9000), 0);
+        for (target, at) in [(1, 1000), (2, 500), (3, 9000)] {
+            assert_eq!(backups.most_urgent(10_000).unwrap().at, at);
+            backups.forget(target);
+        }
+    }
+
+    #[test]
+    fn a_runner_that_dies_before_its_first_point_leaves_an_abandoned_target() {
+        let mut backups = Backups::default();
+        backups.lease(1, 10, "runner".into(), 0).unwrap();
+        assert_eq!([LEASE_MS - 1, LEASE_MS].map(|now| backups.abandoned(now).count()), [0, 1]);
     }
 }

@@ -130,7 +130,7 @@ fn check_backup(command: &BackupCommand) -> Result<(), String> {
             }
             check_length("the problem", problem, BACKUP_TEXT_BYTES_MAX)
         }
-        BackupCommand::AbortRestore(_) => Ok(()),
+        BackupCommand::AbortRestore(_) | BackupCommand::Forget(_) => Ok(()),
     }
 }
 

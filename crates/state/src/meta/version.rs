@@ -15,6 +15,7 @@ impl Command {
     /// that it does not know.
     pub fn needed_version(&self) -> u32 {
         match self {
+            Command::Backup(super::BackupCommand::Forget(_)) => rushkv_base::version::VERSION_3,
             Command::CreateCluster(_)
             | Command::PartitionCreated(_)
             | Command::UpdateMember { .. }

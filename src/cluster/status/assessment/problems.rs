@@ -7,7 +7,8 @@ use crate::proto::v1;
 use crate::replicas::problem::kinds::{self, Kind};
 
 /// Problems that do not affect availability. Scripts must not wait for an operator to solve them.
-const HARMLESS: [Kind; 8] = [
+const HARMLESS: [Kind; 9] = [
+    kinds::BACKUP_OVERDUE,
     kinds::CLOCKS_DIFFER,
     kinds::PARTITION_UNBALANCED,
     kinds::NODE_DRAINED,

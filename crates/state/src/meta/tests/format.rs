@@ -67,6 +67,7 @@ fn other_commands() -> Vec<Command> {
             quotas: vec![QuotaUpdate { prefix: "app/".into(), limit: Some(2) }],
             declared: last_declared(),
         },
+        Command::Backup(BackupCommand::Forget(1)),
     ]
 }
 
