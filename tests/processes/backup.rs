@@ -308,6 +308,40 @@ fn only_the_target_is_private_and_not_the_parents_that_are_created_for_it() {
     assert_eq!((mode("parent"), mode("parent/target")), (mode("usual") & 0o755, 0o700));
 }
 
+#[tokio::test]
+async fn a_target_whose_runner_has_stopped_is_overdue_until_it_is_forgotten() {
+    let site = Site::start();
+    let client = site.client();
+    let cut = client.take_cut(v1::TakeCutRequest { dry_run: true }).await.unwrap();
+    let (now, earlier) = (cut.at_unix_ms, cut.at_unix_ms - 600_000);
+    let lease = v1::LeaseTargetRequest { target: 2, url_hash: 2, runner: "r".into(), release: false };
+    client.lease_target(lease.clone()).await.unwrap();
+    // The first runner has stopped, and someone has made single backups, also in its target.
+    for (target, at_unix_ms, interval_ms) in
+        [(1, earlier, 2000), (1, earlier + 1, 0), (2, now, 600_000), (3, now, 0)]
+    {
+        let point = v1::VerifiedPoint { point: "p".into(), at_unix_ms, interval_ms };
+        let report = v1::ReportBackupRequest {
+            cluster_id: cut.cluster_id.clone(),
+            target,
+            url_hash: target.into(),
+            finding: Some(v1::report_backup_request::Finding::Verified(point)),
+        };
+        client.report_backup(report).await.unwrap();
+        until("the node has applied the report", || site.json(&["status"])["backup_at"].is_string());
+    }
+    let health = || ok(site.ctl(&["cluster", "health"]));
+    until("the target is overdue", || health().contains("rushkvctl backup forget 00000001"));
+    assert_eq!(health().matches("BACKUP_OVERDUE").count(), 1);
+    site.json(&["backup", "forget", "00000001"]);
+    until("the target is forgotten", || !health().contains("BACKUP_OVERDUE"));
+    site.fails(&["backup", "forget", "00000001"], 3, "no backup target");
+    assert!(ok(site.ctl(&["audit"])).contains("backup forget 00000001"));
+
+    client.lease_target(lease).await.unwrap();
+    site.fails(&["backup", "forget", "00000002"], 4, "has the lease");
+}
+
 #[test]
 fn no_backup_is_written_below_an_empty_mount_point() {
     let dir = tempfile::tempdir().unwrap();

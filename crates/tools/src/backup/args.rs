@@ -15,7 +15,7 @@ pub const BACKUP_EXAMPLES: &str = "Examples:
   rushkvctl backup list s3://backups/rushkv
   rushkvctl backup verify s3://backups/rushkv && echo intact
 
-create, run and prune need the rule `backup`, which reads all data. The others need no cluster.
+create, run and prune need the rule `backup`, which reads all data; forget needs `admin`. The others need no cluster.
 S3 uses AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
 A backup contains neither its key nor the cluster secret. Keep copies of both in another place.";
 
@@ -46,6 +46,17 @@ pub enum Command {
     Verify(Place),
     /// Remove old and incomplete backups, but never the newest intact one
     Prune(Prune),
+    /// Stop expecting backups in a target that you no longer use; its files stay
+    Forget {
+        /// The id of the target, from the problem BACKUP_OVERDUE
+        #[arg(value_name = "ID", value_parser = target_id)]
+        target: u32,
+    },
+}
+
+fn target_id(text: &str) -> Result<u32, String> {
+    let id = u32::from_str_radix(text, 16).ok().filter(|_| text.len() == 8);
+    id.ok_or_else(|| "expected 8 hexadecimal digits, as rushkvctl cluster health shows them".into())
 }
 
 #[derive(Debug, Clone, Default, PartialEq, clap::Args)]

@@ -72,7 +72,22 @@ pub async fn run(command: Command, common: &Common, printer: &mut Printer) -> Ou
         Command::Show(point) => inspect::show(&point, printer).await,
         Command::Verify(place) => inspect::verify(&Target::open(&place)?, printer).await,
         Command::Prune(args) => prune::command(args, &common.client()?, printer).await,
+        Command::Forget { target } => forget(target, &common.client()?, printer).await,
     }
+}
+
+async fn forget(target: u32, client: &Client, printer: &mut Printer) -> Outcome {
+    let id = format!("{target:08x}");
+    if !client.forget_target(v1::ForgetTargetRequest { target }).await?.existed {
+        return Err(Error::new(Reason::NotFound, format!("the cluster has no backup target {id}")).into());
+    }
+    match printer.format() {
+        Format::Json => printer.json(&serde_json::json!({ "target": id }))?,
+        Format::Table | Format::Plain => {
+            printer.line(&format!("backups in the target {id} are no longer expected"))?
+        }
+    }
+    Ok(0)
 }
 
 fn generate_key(file: &Path, printer: &mut Printer) -> Outcome {
