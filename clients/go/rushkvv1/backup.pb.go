@@ -1235,6 +1235,96 @@ func (*ReportBackupResponse) Descriptor() ([]byte, []int) {
 	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{15}
 }
 
+type ForgetTargetRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in BackupTarget.
+	Target        uint32 `protobuf:"varint,1,opt,name=target,proto3" json:"target,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForgetTargetRequest) Reset() {
+	*x = ForgetTargetRequest{}
+	mi := &file_rushkv_v1_backup_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForgetTargetRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForgetTargetRequest) ProtoMessage() {}
+
+func (x *ForgetTargetRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_backup_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForgetTargetRequest.ProtoReflect.Descriptor instead.
+func (*ForgetTargetRequest) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ForgetTargetRequest) GetTarget() uint32 {
+	if x != nil {
+		return x.Target
+	}
+	return 0
+}
+
+type ForgetTargetResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// False if the cluster did not know the target, for example because the call was repeated.
+	Existed       bool `protobuf:"varint,1,opt,name=existed,proto3" json:"existed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForgetTargetResponse) Reset() {
+	*x = ForgetTargetResponse{}
+	mi := &file_rushkv_v1_backup_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForgetTargetResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForgetTargetResponse) ProtoMessage() {}
+
+func (x *ForgetTargetResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_backup_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForgetTargetResponse.ProtoReflect.Descriptor instead.
+func (*ForgetTargetResponse) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *ForgetTargetResponse) GetExisted() bool {
+	if x != nil {
+		return x.Existed
+	}
+	return false
+}
+
 // What a restore needs to resume with the same result.
 type Restore struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1255,7 +1345,7 @@ type Restore struct {
 
 func (x *Restore) Reset() {
 	*x = Restore{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[16]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1267,7 +1357,7 @@ func (x *Restore) String() string {
 func (*Restore) ProtoMessage() {}
 
 func (x *Restore) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[16]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1280,7 +1370,7 @@ func (x *Restore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Restore.ProtoReflect.Descriptor instead.
 func (*Restore) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{16}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Restore) GetId() uint64 {
@@ -1338,7 +1428,7 @@ type BeginRestoreRequest struct {
 
 func (x *BeginRestoreRequest) Reset() {
 	*x = BeginRestoreRequest{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[17]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1350,7 +1440,7 @@ func (x *BeginRestoreRequest) String() string {
 func (*BeginRestoreRequest) ProtoMessage() {}
 
 func (x *BeginRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[17]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1363,7 +1453,7 @@ func (x *BeginRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginRestoreRequest.ProtoReflect.Descriptor instead.
 func (*BeginRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{17}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *BeginRestoreRequest) GetRestore() *Restore {
@@ -1401,7 +1491,7 @@ type BeginRestoreResponse struct {
 
 func (x *BeginRestoreResponse) Reset() {
 	*x = BeginRestoreResponse{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[18]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1413,7 +1503,7 @@ func (x *BeginRestoreResponse) String() string {
 func (*BeginRestoreResponse) ProtoMessage() {}
 
 func (x *BeginRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[18]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1426,7 +1516,7 @@ func (x *BeginRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginRestoreResponse.ProtoReflect.Descriptor instead.
 func (*BeginRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{18}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *BeginRestoreResponse) GetRestore() *Restore {
@@ -1464,7 +1554,7 @@ type NodeRoom struct {
 
 func (x *NodeRoom) Reset() {
 	*x = NodeRoom{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[19]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1476,7 +1566,7 @@ func (x *NodeRoom) String() string {
 func (*NodeRoom) ProtoMessage() {}
 
 func (x *NodeRoom) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[19]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1489,7 +1579,7 @@ func (x *NodeRoom) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRoom.ProtoReflect.Descriptor instead.
 func (*NodeRoom) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{19}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *NodeRoom) GetNode() string {
@@ -1532,7 +1622,7 @@ type ClearPartitionRequest struct {
 
 func (x *ClearPartitionRequest) Reset() {
 	*x = ClearPartitionRequest{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[20]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1544,7 +1634,7 @@ func (x *ClearPartitionRequest) String() string {
 func (*ClearPartitionRequest) ProtoMessage() {}
 
 func (x *ClearPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[20]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1557,7 +1647,7 @@ func (x *ClearPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearPartitionRequest.ProtoReflect.Descriptor instead.
 func (*ClearPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{20}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ClearPartitionRequest) GetPartition() uint32 {
@@ -1591,7 +1681,7 @@ type ClearPartitionResponse struct {
 
 func (x *ClearPartitionResponse) Reset() {
 	*x = ClearPartitionResponse{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[21]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1603,7 +1693,7 @@ func (x *ClearPartitionResponse) String() string {
 func (*ClearPartitionResponse) ProtoMessage() {}
 
 func (x *ClearPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[21]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1616,7 +1706,7 @@ func (x *ClearPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearPartitionResponse.ProtoReflect.Descriptor instead.
 func (*ClearPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{21}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ClearPartitionResponse) GetNextKey() []byte {
@@ -1644,7 +1734,7 @@ type ImportRecordsRequest struct {
 
 func (x *ImportRecordsRequest) Reset() {
 	*x = ImportRecordsRequest{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[22]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1656,7 +1746,7 @@ func (x *ImportRecordsRequest) String() string {
 func (*ImportRecordsRequest) ProtoMessage() {}
 
 func (x *ImportRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[22]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1669,7 +1759,7 @@ func (x *ImportRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportRecordsRequest.ProtoReflect.Descriptor instead.
 func (*ImportRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{22}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ImportRecordsRequest) GetPartition() uint32 {
@@ -1722,7 +1812,7 @@ type ImportRecordsResponse struct {
 
 func (x *ImportRecordsResponse) Reset() {
 	*x = ImportRecordsResponse{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[23]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1734,7 +1824,7 @@ func (x *ImportRecordsResponse) String() string {
 func (*ImportRecordsResponse) ProtoMessage() {}
 
 func (x *ImportRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[23]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1747,7 +1837,7 @@ func (x *ImportRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportRecordsResponse.ProtoReflect.Descriptor instead.
 func (*ImportRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{23}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{25}
 }
 
 type FinishRestoreRequest struct {
@@ -1770,7 +1860,7 @@ type FinishRestoreRequest struct {
 
 func (x *FinishRestoreRequest) Reset() {
 	*x = FinishRestoreRequest{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[24]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1782,7 +1872,7 @@ func (x *FinishRestoreRequest) String() string {
 func (*FinishRestoreRequest) ProtoMessage() {}
 
 func (x *FinishRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[24]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1795,7 +1885,7 @@ func (x *FinishRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishRestoreRequest.ProtoReflect.Descriptor instead.
 func (*FinishRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{24}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FinishRestoreRequest) GetRestore() uint64 {
@@ -1848,7 +1938,7 @@ type FinishRestoreResponse struct {
 
 func (x *FinishRestoreResponse) Reset() {
 	*x = FinishRestoreResponse{}
-	mi := &file_rushkv_v1_backup_proto_msgTypes[25]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1860,7 +1950,7 @@ func (x *FinishRestoreResponse) String() string {
 func (*FinishRestoreResponse) ProtoMessage() {}
 
 func (x *FinishRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_backup_proto_msgTypes[25]
+	mi := &file_rushkv_v1_backup_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1873,7 +1963,7 @@ func (x *FinishRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishRestoreResponse.ProtoReflect.Descriptor instead.
 func (*FinishRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{25}
+	return file_rushkv_v1_backup_proto_rawDescGZIP(), []int{27}
 }
 
 var File_rushkv_v1_backup_proto protoreflect.FileDescriptor
@@ -1989,7 +2079,11 @@ const file_rushkv_v1_backup_proto_rawDesc = "" +
 	"at_unix_ms\x18\x02 \x01(\x04R\batUnixMs\x12\x1f\n" +
 	"\vinterval_ms\x18\x03 \x01(\x04R\n" +
 	"intervalMs\"\x16\n" +
-	"\x14ReportBackupResponse\"\xc5\x01\n" +
+	"\x14ReportBackupResponse\"-\n" +
+	"\x13ForgetTargetRequest\x12\x16\n" +
+	"\x06target\x18\x01 \x01(\rR\x06target\"0\n" +
+	"\x14ForgetTargetResponse\x12\x18\n" +
+	"\aexisted\x18\x01 \x01(\bR\aexisted\"\xc5\x01\n" +
 	"\aRestore\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x1a\n" +
 	"\breplaces\x18\x02 \x01(\x06R\breplaces\x12\x14\n" +
@@ -2040,12 +2134,13 @@ const file_rushkv_v1_backup_proto_rawDesc = "" +
 	"\bsettings\x18\x04 \x03(\v2\x12.rushkv.v1.SettingR\bsettings\x12=\n" +
 	"\vrevocations\x18\x05 \x01(\v2\x1b.rushkv.v1.SavedRevocationsR\vrevocations\x12(\n" +
 	"\x06quotas\x18\x06 \x03(\v2\x10.rushkv.v1.QuotaR\x06quotas\"\x17\n" +
-	"\x15FinishRestoreResponse2\xfb\x04\n" +
+	"\x15FinishRestoreResponse2\xcc\x05\n" +
 	"\x06Backup\x124\n" +
 	"\aTakeCut\x12\x19.rushkv.v1.TakeCutRequest\x1a\x0e.rushkv.v1.Cut\x12L\n" +
 	"\vReadChanges\x12\x1d.rushkv.v1.ReadChangesRequest\x1a\x1e.rushkv.v1.ReadChangesResponse\x12L\n" +
 	"\vLeaseTarget\x12\x1d.rushkv.v1.LeaseTargetRequest\x1a\x1e.rushkv.v1.LeaseTargetResponse\x12O\n" +
 	"\fReportBackup\x12\x1e.rushkv.v1.ReportBackupRequest\x1a\x1f.rushkv.v1.ReportBackupResponse\x12O\n" +
+	"\fForgetTarget\x12\x1e.rushkv.v1.ForgetTargetRequest\x1a\x1f.rushkv.v1.ForgetTargetResponse\x12O\n" +
 	"\fBeginRestore\x12\x1e.rushkv.v1.BeginRestoreRequest\x1a\x1f.rushkv.v1.BeginRestoreResponse\x12U\n" +
 	"\x0eClearPartition\x12 .rushkv.v1.ClearPartitionRequest\x1a!.rushkv.v1.ClearPartitionResponse\x12R\n" +
 	"\rImportRecords\x12\x1f.rushkv.v1.ImportRecordsRequest\x1a .rushkv.v1.ImportRecordsResponse\x12R\n" +
@@ -2064,7 +2159,7 @@ func file_rushkv_v1_backup_proto_rawDescGZIP() []byte {
 	return file_rushkv_v1_backup_proto_rawDescData
 }
 
-var file_rushkv_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_rushkv_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_rushkv_v1_backup_proto_goTypes = []any{
 	(*TakeCutRequest)(nil),         // 0: rushkv.v1.TakeCutRequest
 	(*Cut)(nil),                    // 1: rushkv.v1.Cut
@@ -2082,61 +2177,65 @@ var file_rushkv_v1_backup_proto_goTypes = []any{
 	(*ReportBackupRequest)(nil),    // 13: rushkv.v1.ReportBackupRequest
 	(*VerifiedPoint)(nil),          // 14: rushkv.v1.VerifiedPoint
 	(*ReportBackupResponse)(nil),   // 15: rushkv.v1.ReportBackupResponse
-	(*Restore)(nil),                // 16: rushkv.v1.Restore
-	(*BeginRestoreRequest)(nil),    // 17: rushkv.v1.BeginRestoreRequest
-	(*BeginRestoreResponse)(nil),   // 18: rushkv.v1.BeginRestoreResponse
-	(*NodeRoom)(nil),               // 19: rushkv.v1.NodeRoom
-	(*ClearPartitionRequest)(nil),  // 20: rushkv.v1.ClearPartitionRequest
-	(*ClearPartitionResponse)(nil), // 21: rushkv.v1.ClearPartitionResponse
-	(*ImportRecordsRequest)(nil),   // 22: rushkv.v1.ImportRecordsRequest
-	(*ImportRecordsResponse)(nil),  // 23: rushkv.v1.ImportRecordsResponse
-	(*FinishRestoreRequest)(nil),   // 24: rushkv.v1.FinishRestoreRequest
-	(*FinishRestoreResponse)(nil),  // 25: rushkv.v1.FinishRestoreResponse
-	(*Setting)(nil),                // 26: rushkv.v1.Setting
-	(*Quota)(nil),                  // 27: rushkv.v1.Quota
-	(EventKind)(0),                 // 28: rushkv.v1.EventKind
+	(*ForgetTargetRequest)(nil),    // 16: rushkv.v1.ForgetTargetRequest
+	(*ForgetTargetResponse)(nil),   // 17: rushkv.v1.ForgetTargetResponse
+	(*Restore)(nil),                // 18: rushkv.v1.Restore
+	(*BeginRestoreRequest)(nil),    // 19: rushkv.v1.BeginRestoreRequest
+	(*BeginRestoreResponse)(nil),   // 20: rushkv.v1.BeginRestoreResponse
+	(*NodeRoom)(nil),               // 21: rushkv.v1.NodeRoom
+	(*ClearPartitionRequest)(nil),  // 22: rushkv.v1.ClearPartitionRequest
+	(*ClearPartitionResponse)(nil), // 23: rushkv.v1.ClearPartitionResponse
+	(*ImportRecordsRequest)(nil),   // 24: rushkv.v1.ImportRecordsRequest
+	(*ImportRecordsResponse)(nil),  // 25: rushkv.v1.ImportRecordsResponse
+	(*FinishRestoreRequest)(nil),   // 26: rushkv.v1.FinishRestoreRequest
+	(*FinishRestoreResponse)(nil),  // 27: rushkv.v1.FinishRestoreResponse
+	(*Setting)(nil),                // 28: rushkv.v1.Setting
+	(*Quota)(nil),                  // 29: rushkv.v1.Quota
+	(EventKind)(0),                 // 30: rushkv.v1.EventKind
 }
 var file_rushkv_v1_backup_proto_depIdxs = []int32{
 	3,  // 0: rushkv.v1.Cut.partitions:type_name -> rushkv.v1.PartitionState
 	4,  // 1: rushkv.v1.Cut.users:type_name -> rushkv.v1.SavedUser
-	26, // 2: rushkv.v1.Cut.settings:type_name -> rushkv.v1.Setting
+	28, // 2: rushkv.v1.Cut.settings:type_name -> rushkv.v1.Setting
 	2,  // 3: rushkv.v1.Cut.targets:type_name -> rushkv.v1.BackupTarget
 	6,  // 4: rushkv.v1.Cut.revocations:type_name -> rushkv.v1.SavedRevocations
-	27, // 5: rushkv.v1.Cut.quotas:type_name -> rushkv.v1.Quota
+	29, // 5: rushkv.v1.Cut.quotas:type_name -> rushkv.v1.Quota
 	5,  // 6: rushkv.v1.SavedUser.tokens:type_name -> rushkv.v1.SavedToken
-	28, // 7: rushkv.v1.Change.kind:type_name -> rushkv.v1.EventKind
+	30, // 7: rushkv.v1.Change.kind:type_name -> rushkv.v1.EventKind
 	8,  // 8: rushkv.v1.ReadChangesRequest.position:type_name -> rushkv.v1.CopyPosition
 	7,  // 9: rushkv.v1.ReadChangesResponse.changes:type_name -> rushkv.v1.Change
 	7,  // 10: rushkv.v1.ReadChangesResponse.page:type_name -> rushkv.v1.Change
 	8,  // 11: rushkv.v1.ReadChangesResponse.next:type_name -> rushkv.v1.CopyPosition
 	14, // 12: rushkv.v1.ReportBackupRequest.verified:type_name -> rushkv.v1.VerifiedPoint
-	16, // 13: rushkv.v1.BeginRestoreRequest.restore:type_name -> rushkv.v1.Restore
-	16, // 14: rushkv.v1.BeginRestoreResponse.restore:type_name -> rushkv.v1.Restore
+	18, // 13: rushkv.v1.BeginRestoreRequest.restore:type_name -> rushkv.v1.Restore
+	18, // 14: rushkv.v1.BeginRestoreResponse.restore:type_name -> rushkv.v1.Restore
 	1,  // 15: rushkv.v1.BeginRestoreResponse.cluster:type_name -> rushkv.v1.Cut
-	19, // 16: rushkv.v1.BeginRestoreResponse.nodes:type_name -> rushkv.v1.NodeRoom
+	21, // 16: rushkv.v1.BeginRestoreResponse.nodes:type_name -> rushkv.v1.NodeRoom
 	7,  // 17: rushkv.v1.ImportRecordsRequest.changes:type_name -> rushkv.v1.Change
 	4,  // 18: rushkv.v1.FinishRestoreRequest.users:type_name -> rushkv.v1.SavedUser
-	26, // 19: rushkv.v1.FinishRestoreRequest.settings:type_name -> rushkv.v1.Setting
+	28, // 19: rushkv.v1.FinishRestoreRequest.settings:type_name -> rushkv.v1.Setting
 	6,  // 20: rushkv.v1.FinishRestoreRequest.revocations:type_name -> rushkv.v1.SavedRevocations
-	27, // 21: rushkv.v1.FinishRestoreRequest.quotas:type_name -> rushkv.v1.Quota
+	29, // 21: rushkv.v1.FinishRestoreRequest.quotas:type_name -> rushkv.v1.Quota
 	0,  // 22: rushkv.v1.Backup.TakeCut:input_type -> rushkv.v1.TakeCutRequest
 	9,  // 23: rushkv.v1.Backup.ReadChanges:input_type -> rushkv.v1.ReadChangesRequest
 	11, // 24: rushkv.v1.Backup.LeaseTarget:input_type -> rushkv.v1.LeaseTargetRequest
 	13, // 25: rushkv.v1.Backup.ReportBackup:input_type -> rushkv.v1.ReportBackupRequest
-	17, // 26: rushkv.v1.Backup.BeginRestore:input_type -> rushkv.v1.BeginRestoreRequest
-	20, // 27: rushkv.v1.Backup.ClearPartition:input_type -> rushkv.v1.ClearPartitionRequest
-	22, // 28: rushkv.v1.Backup.ImportRecords:input_type -> rushkv.v1.ImportRecordsRequest
-	24, // 29: rushkv.v1.Backup.FinishRestore:input_type -> rushkv.v1.FinishRestoreRequest
-	1,  // 30: rushkv.v1.Backup.TakeCut:output_type -> rushkv.v1.Cut
-	10, // 31: rushkv.v1.Backup.ReadChanges:output_type -> rushkv.v1.ReadChangesResponse
-	12, // 32: rushkv.v1.Backup.LeaseTarget:output_type -> rushkv.v1.LeaseTargetResponse
-	15, // 33: rushkv.v1.Backup.ReportBackup:output_type -> rushkv.v1.ReportBackupResponse
-	18, // 34: rushkv.v1.Backup.BeginRestore:output_type -> rushkv.v1.BeginRestoreResponse
-	21, // 35: rushkv.v1.Backup.ClearPartition:output_type -> rushkv.v1.ClearPartitionResponse
-	23, // 36: rushkv.v1.Backup.ImportRecords:output_type -> rushkv.v1.ImportRecordsResponse
-	25, // 37: rushkv.v1.Backup.FinishRestore:output_type -> rushkv.v1.FinishRestoreResponse
-	30, // [30:38] is the sub-list for method output_type
-	22, // [22:30] is the sub-list for method input_type
+	16, // 26: rushkv.v1.Backup.ForgetTarget:input_type -> rushkv.v1.ForgetTargetRequest
+	19, // 27: rushkv.v1.Backup.BeginRestore:input_type -> rushkv.v1.BeginRestoreRequest
+	22, // 28: rushkv.v1.Backup.ClearPartition:input_type -> rushkv.v1.ClearPartitionRequest
+	24, // 29: rushkv.v1.Backup.ImportRecords:input_type -> rushkv.v1.ImportRecordsRequest
+	26, // 30: rushkv.v1.Backup.FinishRestore:input_type -> rushkv.v1.FinishRestoreRequest
+	1,  // 31: rushkv.v1.Backup.TakeCut:output_type -> rushkv.v1.Cut
+	10, // 32: rushkv.v1.Backup.ReadChanges:output_type -> rushkv.v1.ReadChangesResponse
+	12, // 33: rushkv.v1.Backup.LeaseTarget:output_type -> rushkv.v1.LeaseTargetResponse
+	15, // 34: rushkv.v1.Backup.ReportBackup:output_type -> rushkv.v1.ReportBackupResponse
+	17, // 35: rushkv.v1.Backup.ForgetTarget:output_type -> rushkv.v1.ForgetTargetResponse
+	20, // 36: rushkv.v1.Backup.BeginRestore:output_type -> rushkv.v1.BeginRestoreResponse
+	23, // 37: rushkv.v1.Backup.ClearPartition:output_type -> rushkv.v1.ClearPartitionResponse
+	25, // 38: rushkv.v1.Backup.ImportRecords:output_type -> rushkv.v1.ImportRecordsResponse
+	27, // 39: rushkv.v1.Backup.FinishRestore:output_type -> rushkv.v1.FinishRestoreResponse
+	31, // [31:40] is the sub-list for method output_type
+	22, // [22:31] is the sub-list for method input_type
 	22, // [22:22] is the sub-list for extension type_name
 	22, // [22:22] is the sub-list for extension extendee
 	0,  // [0:22] is the sub-list for field type_name
@@ -2156,14 +2255,14 @@ func file_rushkv_v1_backup_proto_init() {
 		(*ReportBackupRequest_Verified)(nil),
 		(*ReportBackupRequest_Problem)(nil),
 	}
-	file_rushkv_v1_backup_proto_msgTypes[21].OneofWrappers = []any{}
+	file_rushkv_v1_backup_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_rushkv_v1_backup_proto_rawDesc), len(file_rushkv_v1_backup_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   26,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,6 +25,7 @@ const (
 	Backup_ReadChanges_FullMethodName    = "/rushkv.v1.Backup/ReadChanges"
 	Backup_LeaseTarget_FullMethodName    = "/rushkv.v1.Backup/LeaseTarget"
 	Backup_ReportBackup_FullMethodName   = "/rushkv.v1.Backup/ReportBackup"
+	Backup_ForgetTarget_FullMethodName   = "/rushkv.v1.Backup/ForgetTarget"
 	Backup_BeginRestore_FullMethodName   = "/rushkv.v1.Backup/BeginRestore"
 	Backup_ClearPartition_FullMethodName = "/rushkv.v1.Backup/ClearPartition"
 	Backup_ImportRecords_FullMethodName  = "/rushkv.v1.Backup/ImportRecords"
@@ -44,6 +45,8 @@ type BackupClient interface {
 	LeaseTarget(ctx context.Context, in *LeaseTargetRequest, opts ...grpc.CallOption) (*LeaseTargetResponse, error)
 	// Records that a point is stored and verified, or that the last such point of a target can no longer be restored.
 	ReportBackup(ctx context.Context, in *ReportBackupRequest, opts ...grpc.CallOption) (*ReportBackupResponse, error)
+	// Stops expecting backups in a target. Its files stay. Fails while a runner has its lease.
+	ForgetTarget(ctx context.Context, in *ForgetTargetRequest, opts ...grpc.CallOption) (*ForgetTargetResponse, error)
 	// Closes a cluster without keys to its clients. Repeat the call to resume. Like the next three calls, it also needs the
 	// rule "write *".
 	BeginRestore(ctx context.Context, in *BeginRestoreRequest, opts ...grpc.CallOption) (*BeginRestoreResponse, error)
@@ -103,6 +106,16 @@ func (c *backupClient) ReportBackup(ctx context.Context, in *ReportBackupRequest
 	return out, nil
 }
 
+func (c *backupClient) ForgetTarget(ctx context.Context, in *ForgetTargetRequest, opts ...grpc.CallOption) (*ForgetTargetResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ForgetTargetResponse)
+	err := c.cc.Invoke(ctx, Backup_ForgetTarget_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *backupClient) BeginRestore(ctx context.Context, in *BeginRestoreRequest, opts ...grpc.CallOption) (*BeginRestoreResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(BeginRestoreResponse)
@@ -156,6 +169,8 @@ type BackupServer interface {
 	LeaseTarget(context.Context, *LeaseTargetRequest) (*LeaseTargetResponse, error)
 	// Records that a point is stored and verified, or that the last such point of a target can no longer be restored.
 	ReportBackup(context.Context, *ReportBackupRequest) (*ReportBackupResponse, error)
+	// Stops expecting backups in a target. Its files stay. Fails while a runner has its lease.
+	ForgetTarget(context.Context, *ForgetTargetRequest) (*ForgetTargetResponse, error)
 	// Closes a cluster without keys to its clients. Repeat the call to resume. Like the next three calls, it also needs the
 	// rule "write *".
 	BeginRestore(context.Context, *BeginRestoreRequest) (*BeginRestoreResponse, error)
@@ -186,6 +201,9 @@ func (UnimplementedBackupServer) LeaseTarget(context.Context, *LeaseTargetReques
 }
 func (UnimplementedBackupServer) ReportBackup(context.Context, *ReportBackupRequest) (*ReportBackupResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportBackup not implemented")
+}
+func (UnimplementedBackupServer) ForgetTarget(context.Context, *ForgetTargetRequest) (*ForgetTargetResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ForgetTarget not implemented")
 }
 func (UnimplementedBackupServer) BeginRestore(context.Context, *BeginRestoreRequest) (*BeginRestoreResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method BeginRestore not implemented")
@@ -292,6 +310,24 @@ func _Backup_ReportBackup_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Backup_ForgetTarget_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ForgetTargetRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(BackupServer).ForgetTarget(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Backup_ForgetTarget_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(BackupServer).ForgetTarget(ctx, req.(*ForgetTargetRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Backup_BeginRestore_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(BeginRestoreRequest)
 	if err := dec(in); err != nil {
@@ -386,6 +422,10 @@ var Backup_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReportBackup",
 			Handler:    _Backup_ReportBackup_Handler,
+		},
+		{
+			MethodName: "ForgetTarget",
+			Handler:    _Backup_ForgetTarget_Handler,
 		},
 		{
 			MethodName: "BeginRestore",

@@ -504,9 +504,11 @@ type NodeAssessment struct {
 	// The number of log entries that the node's slowest replica lacks.
 	Lag uint64 `protobuf:"varint,3,opt,name=lag,proto3" json:"lag,omitempty"`
 	// Whether the node leads a group that another node could take over now.
-	CanHandOver   bool `protobuf:"varint,4,opt,name=can_hand_over,json=canHandOver,proto3" json:"can_hand_over,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CanHandOver bool `protobuf:"varint,4,opt,name=can_hand_over,json=canHandOver,proto3" json:"can_hand_over,omitempty"`
+	// What else clients would notice while the node is down, such as writes that wait for a slow disk.
+	RestartWarnings []string `protobuf:"bytes,5,rep,name=restart_warnings,json=restartWarnings,proto3" json:"restart_warnings,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *NodeAssessment) Reset() {
@@ -565,6 +567,13 @@ func (x *NodeAssessment) GetCanHandOver() bool {
 		return x.CanHandOver
 	}
 	return false
+}
+
+func (x *NodeAssessment) GetRestartWarnings() []string {
+	if x != nil {
+		return x.RestartWarnings
+	}
+	return nil
 }
 
 type InfoRequest struct {
@@ -1973,12 +1982,13 @@ const file_rushkv_v1_cluster_proto_rawDesc = "" +
 	"\vassessments\x18\x06 \x03(\v2,.rushkv.v1.OverviewResponse.AssessmentsEntryR\vassessments\x1aY\n" +
 	"\x10AssessmentsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
-	"\x05value\x18\x02 \x01(\v2\x19.rushkv.v1.NodeAssessmentR\x05value:\x028\x01\"\x8b\x01\n" +
+	"\x05value\x18\x02 \x01(\v2\x19.rushkv.v1.NodeAssessmentR\x05value:\x028\x01\"\xb6\x01\n" +
 	"\x0eNodeAssessment\x12*\n" +
 	"\x11must_keep_running\x18\x01 \x03(\tR\x0fmustKeepRunning\x12\x17\n" +
 	"\ais_down\x18\x02 \x01(\bR\x06isDown\x12\x10\n" +
 	"\x03lag\x18\x03 \x01(\x04R\x03lag\x12\"\n" +
-	"\rcan_hand_over\x18\x04 \x01(\bR\vcanHandOver\"\r\n" +
+	"\rcan_hand_over\x18\x04 \x01(\bR\vcanHandOver\x12)\n" +
+	"\x10restart_warnings\x18\x05 \x03(\tR\x0frestartWarnings\"\r\n" +
 	"\vInfoRequest\"\xbe\x04\n" +
 	"\fInfoResponse\x12\x1d\n" +
 	"\n" +
