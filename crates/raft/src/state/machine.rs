@@ -168,10 +168,6 @@ pub struct ApplyBatch<'a> {
     turn: Option<MutexGuard<'a, ()>>,
 }
 
-/// Maximum number of uncached reads per batch that may block the current thread. Any further read first moves the
-/// thread's other tasks to another thread, which costs more than a read from memory.
-const MISSES_MAX: usize = 16;
-
 /// A key in the engine's format, including the prefix of its keyspace. It is encoded once and can then be used for several
 /// operations.
 #[derive(Debug)]
@@ -229,8 +225,11 @@ impl<'a> ApplyBatch<'a> {
             return Ok(found);
         }
         self.misses.set(self.misses.get() + 1);
-        let is_quick = self.misses.get() <= MISSES_MAX && engine.reads_are_fast();
-        if is_quick { engine.get(key) } else { blocking(|| engine.get(key)) }
+        if engine.reads_are_fast() { engine.get(key) } else { blocking(|| engine.get(key)) }
+    }
+
+    pub(super) fn misses(&self) -> usize {
+        self.misses.get()
     }
 
     pub(super) fn written_bytes(&self) -> usize {
@@ -269,6 +268,23 @@ mod tests {
 
     use super::*;
     use crate::state::keyspace::KeyspaceId;
+
+    #[test]
+    fn reads_from_a_fast_disk_start_no_threads() {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
+        let engine = storage::open(Kind::Memory, "".as_ref(), &Options::default()).unwrap();
+        let read = runtime.spawn(async {
+            let keyspace = Keyspace::new(engine, KeyspaceId(1));
+            let batch = ApplyBatch::new(&keyspace);
+            // This task runs only once the worker is free, or has moved to another thread.
+            let other = tokio::spawn(async {});
+            for number in 0..20_000u32 {
+                assert_eq!(batch.get(&batch.key([&number.to_le_bytes()[..]])).unwrap(), None);
+            }
+            (batch.misses(), other.is_finished())
+        });
+        assert_eq!(runtime.block_on(read).unwrap(), (20_000, false));
+    }
 
     #[test]
     fn a_batch_holds_the_turn_from_its_limit_until_it_is_dropped() {

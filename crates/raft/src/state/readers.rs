@@ -13,6 +13,9 @@ use tokio::sync::oneshot;
 /// With this many reads in flight for each core, a disk that takes a millisecond keeps the cores busy.
 const THREADS_PER_CORE: usize = 8;
 
+/// On a machine with many cores, the readers would otherwise take all threads that the node's memory allows.
+const THREADS_MAX: usize = 64;
+
 type Read = Box<dyn FnOnce() + Send>;
 
 /// A queue of reads, and the threads that work on it. The callers have to limit its length.
@@ -27,7 +30,7 @@ struct Queue {
 
 impl Default for Readers {
     fn default() -> Readers {
-        Readers::new(THREADS_PER_CORE * runtime::cores())
+        Readers::new(THREADS_MAX.min(THREADS_PER_CORE * runtime::cores()))
     }
 }
 

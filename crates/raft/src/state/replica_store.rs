@@ -41,10 +41,12 @@ use rushkv_base::types::{LogId, LogKey};
 use rushkv_base::{disk, runtime};
 use rushkv_storage::wal;
 use rushkv_storage::{self as storage, Batch, Engine};
+use tokio::sync::Semaphore;
 
 use super::gc;
 use super::keyspace::{Keyspace, KeyspaceId, prefix};
 use super::readers::Readers;
+use super::state_machine::APPLYING_BYTES_MAX;
 use crate::Doubts;
 use crate::codec::{decode_stored_membership, encode_stored_membership, put_log_id};
 use crate::requests::RequestMemory;
@@ -109,6 +111,8 @@ pub struct Store {
     replacing: Mutex<()>,
     /// A lock that is held while a replica applies a batch that is much larger than its commands.
     pub(super) amplified_batches: Mutex<()>,
+    /// The bytes that further batches may have while they are applied on threads of their own.
+    pub(super) applying: Semaphore,
     request_memory: Arc<RequestMemory>,
     doubts: Arc<Doubts>,
     /// For reading ahead. Gets have other threads, so that they can't delay an apply.
@@ -183,6 +187,7 @@ impl Store {
             replacing: Mutex::new(()),
             readers: Readers::default(),
             amplified_batches: Mutex::new(()),
+            applying: Semaphore::new(APPLYING_BYTES_MAX),
             request_memory: RequestMemory::new(REQUEST_BYTES),
             doubts: Arc::default(),
         })

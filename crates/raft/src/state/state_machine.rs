@@ -53,6 +53,16 @@ const AMPLIFIED_BYTES_MIN: usize = 512 * 1024;
 /// 1.22 times as many puts (measured with a limit of 256 KiB).
 const INLINE_BYTES_MAX: usize = 64 * 1024;
 
+/// If a batch has read more records than this from the engine, the next one is not applied directly either. To move the tasks for each
+/// read instead would start hundreds of threads: the read ends before the woken thread runs, so the next read finds no idle one.
+const INLINE_MISSES_MAX: usize = 16;
+
+/// Maximum total size of the batches that a node applies on threads of their own. Each needs a few times its size in memory.
+pub(super) const APPLYING_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// Such a batch counts with at least this size, which limits the threads to 32, however many partitions the node has.
+const APPLYING_BYTES_MIN: usize = 256 * 1024;
+
 /// Maximum number of records that are read ahead for a batch. More of them could leave the cache before they are needed.
 const READ_AHEAD_KEYS_MAX: usize = 1024;
 
@@ -133,6 +143,8 @@ pub(crate) struct StateMachine {
     known_committed: u64,
     /// Whether entries must be applied without gaps. Only openraft's storage suite leaves gaps.
     contiguous: bool,
+    /// How many records the last batch has read from the engine.
+    misses: usize,
     membership: StoredMembership,
     damage: DamageMark,
     failure: Failure,
@@ -208,6 +220,7 @@ impl StateMachine {
             base_snapshot,
             known_committed,
             contiguous: false,
+            misses: 0,
             membership,
             damage,
             failure: Failure::default(),
@@ -417,6 +430,7 @@ impl StateMachine {
             Store::record_membership(&mut writes, self.key, membership);
         }
         self.store.engine().apply(writes)?;
+        self.misses = batch.misses();
         drop(batch);
         self.applied = Some(applied);
         if let Some(membership) = membership {
@@ -465,10 +479,18 @@ impl StateMachine {
         }
         self.log.durability().wait_durable(last.index).await?;
         let (entries, responders): (Vec<Entry>, Vec<_>) = std::mem::take(waiting).into_iter().unzip();
-        let is_short = entries.iter().map(payload_bytes).sum::<usize>() <= INLINE_BYTES_MAX;
-        let is_ready = is_short && self.store.engine().is_ready();
-        let mut apply = || self.apply_entries(&entries).map_err(|error| self.stop_error(error));
-        let replies = if is_ready { apply()? } else { blocking(apply)? };
+        let bytes = entries.iter().map(payload_bytes).sum::<usize>();
+        let is_short = bytes <= INLINE_BYTES_MAX && self.misses <= INLINE_MISSES_MAX;
+        let applied = if is_short && self.store.engine().is_ready() {
+            self.apply_entries(&entries)
+        } else {
+            let store = self.store.clone();
+            let turn =
+                store.applying.acquire_many(bytes.clamp(APPLYING_BYTES_MIN, APPLYING_BYTES_MAX) as u32);
+            let _turn = turn.await.map_err(io::Error::other)?;
+            blocking(|| self.apply_entries(&entries))
+        };
+        let replies = applied.map_err(|error| self.stop_error(error))?;
         for (responder, reply) in responders.into_iter().zip(replies) {
             if let Some(responder) = responder {
                 responder.send(reply);
