@@ -28,6 +28,9 @@ pub(super) const LARGE_READ: usize = 2 * VALUE_BYTES_MAX;
 /// A page of a scan with its blocks, or a transaction that only reads.
 pub(super) const PAGE: usize = 4 * 1024 * 1024;
 
+/// The blocks that a scan holds of each partition.
+pub(super) const ITERATOR: usize = 16 * 1024;
+
 /// The first attempt at a transaction that may read much. [`kv::txn::ReadLimit::Small`] ends it early.
 const TXN: usize = 256 * 1024;
 

@@ -1,6 +1,7 @@
 //! Reads one page of a scan from this node's replicas, by merging one view of each partition, or one pin.
 
-use std::collections::BinaryHeap;
+mod heads;
+
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -25,6 +26,7 @@ use crate::storage::{self, Order};
 use crate::types::PartitionId;
 use crate::waits::Wait;
 use crate::{kv, placement, runtime};
+use heads::{Heads, Records};
 
 /// How many times to try to read a page if its view expires.
 const VIEW_ATTEMPTS: usize = 3;
@@ -53,10 +55,10 @@ impl Replicas {
                 Some(id) => self.pinned_sources(id, query, call)?.into(),
                 None => try_join_all(current).await?.into(),
             };
-            // The merge holds the next record of each partition.
-            let large = sources.iter().filter(|source| source.replica.has_large_values()).count();
-            let permit =
-                self.work.wait_for_turn(Kind::Scan, costs::PAGE + large * costs::LARGE_READ, call).await?;
+            let has_large_values = sources.iter().any(|source| source.replica.has_large_values());
+            let for_heads = if has_large_values { heads::BYTES_MAX + costs::LARGE_READ } else { 0 };
+            let cost = costs::PAGE + sources.len() * costs::ITERATOR + for_heads;
+            let permit = self.work.wait_for_turn(Kind::Scan, cost, call).await?;
             let read = {
                 let sources = sources.clone();
                 let query = query.clone();
@@ -119,8 +121,6 @@ enum State {
     Pinned(OpenPin),
 }
 
-type Records<'a> = Box<dyn Iterator<Item = std::result::Result<(Bytes, kv::Record), kv::StateError>> + 'a>;
-
 impl Source {
     /// Waits until the partition can be read at the consistency of the query.
     async fn await_readable(
@@ -176,34 +176,28 @@ fn scan_page(
 ) -> std::result::Result<ScanPage, (PartitionId, kv::StateError)> {
     let open = |source: &Source| source.keyspace.view().map_err(|error| (source.partition, error.into()));
     let views = partitions.iter().map(open).collect::<std::result::Result<Vec<_>, _>>()?;
-    let keys = query.keys();
     let order = if query.reverse { Order::Descending } else { Order::Ascending };
-    let mut sources = Vec::with_capacity(partitions.len());
-    for (source, view) in partitions.iter().zip(&views) {
-        let records = source.records(view, &keys, order).map_err(|error| (source.partition, error))?;
-        sources.push((source.partition, records));
+    let mut ranges = vec![query.keys(); partitions.len()];
+    let mut heads = Heads::new(query.reverse);
+    for ((source, view), keys) in partitions.iter().zip(&views).zip(&mut ranges) {
+        // The engine need not read a value that can't be in the page.
+        match (&heads.end, order) {
+            (None, _) => {}
+            (Some(end), Order::Ascending) => keys.end = end.clone(),
+            (Some(end), Order::Descending) => keys.start = end.clone(),
+        }
+        let records = source.records(view, keys, order).map_err(|error| (source.partition, error))?;
+        heads.add_next(source.partition, records)?;
     }
 
-    let mut heads = BinaryHeap::new();
-    for (index, (partition, source)) in sources.iter_mut().enumerate() {
-        if let Some(record) = source.next() {
-            let (key, record) = record.map_err(|error| (*partition, error))?;
-            heads.push(Head { key, record, index, reverse: query.reverse });
-        }
-    }
     let limit = query.limit.min(SCAN_MESSAGE_RECORDS);
     let mut records = Vec::new();
     let mut bytes = 0;
     let mut read_bytes = 0;
     while records.len() < limit && bytes < SCAN_MESSAGE_BYTES && read_bytes < READ_BYTES_MAX {
-        let Some(Head { key, mut record, index, .. }) = heads.pop() else {
+        let Some((key, mut record)) = heads.take_first()? else {
             break;
         };
-        let (partition, source) = &mut sources[index];
-        if let Some(next) = source.next() {
-            let (key, record) = next.map_err(|error| (*partition, error))?;
-            heads.push(Head { key, record, index, reverse: query.reverse });
-        }
         read_bytes += record.value.len();
         if query.keys_only {
             record.value = Bytes::new();
@@ -211,34 +205,5 @@ fn scan_page(
         bytes += key.len() + record.value.len();
         records.push((key, record));
     }
-    Ok(ScanPage { records, more: !heads.is_empty() })
+    Ok(ScanPage { records, more: heads.has_more() })
 }
-
-/// The next record from one partition. The greatest element in the heap is the next record of the merged page.
-struct Head {
-    key: Bytes,
-    record: kv::Record,
-    index: usize,
-    reverse: bool,
-}
-
-impl Ord for Head {
-    fn cmp(&self, other: &Head) -> std::cmp::Ordering {
-        let by_key = self.key.cmp(&other.key);
-        if self.reverse { by_key } else { by_key.reverse() }
-    }
-}
-
-impl PartialOrd for Head {
-    fn partial_cmp(&self, other: &Head) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Head {
-    fn eq(&self, other: &Head) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for Head {}
