@@ -185,7 +185,9 @@ impl Node {
             let view = local.view.clone();
             let membership = membership.clone();
             let settings = settings.clone();
+            let store = local.replicas.store.clone();
             move |state: &meta::State| {
+                store.engine().set_cluster_version(state.version);
                 membership.connect_members(state);
                 if view.cluster().is_none() {
                     settings.warn_of_ignored_settings(state);

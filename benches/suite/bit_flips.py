@@ -41,12 +41,12 @@ KINDS = {
         "`version`": "engine/version",
     },
     "sled": OURS
-    | {"`db`": "engine/db", "blob file": r"engine/blobs/\d+", "snapshot": r"engine/snap\..*", "`conf`": "engine/conf"},
+    | {"`db`": "engine/db", "`values`": "engine/values", "snapshot": r"engine/snap\..*", "`conf`": "engine/conf"},
 }
 
 
 def make_records():
-    """Returns small records, large ones for fjall's blob files, and a few huge ones for those of sled."""
+    """Returns small records, large ones for fjall's blob files, and a few huge ones for sled's file of values."""
     generator = random.Random(0)
     sizes = [200_000 if number % 1000 == 0 else 2000 if number % 2 else 100 for number in range(10_000)]
     return {f"key-{number:05}": generator.randbytes(size // 2).hex() for number, size in enumerate(sizes)}

@@ -393,6 +393,14 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Lets the engine store new records in the formats that this cluster version allows. Never blocks.
+    fn set_cluster_version(&self, _version: u32) {}
+
+    /// Returns the oldest cluster version that allows the formats in which the engine stores new records.
+    fn cluster_version(&self) -> u32 {
+        rushkv_base::version::FIRST_VERSION
+    }
+
     /// Makes all batches that were applied before the call durable, using a real fsync.
     fn checkpoint(&self) -> Result<()>;
 

@@ -9,10 +9,14 @@ pub use portable::*;
 mod linux {
     use std::fs::File;
     use std::io;
+    use std::ops::Range;
     use std::path::Path;
 
     use nix::sys::resource::{UsageWho, getrusage};
-    use rustix::fs::{Advice, IFlags, OFlags, fadvise, fcntl_setfl, ioctl_getflags, ioctl_setflags, statfs};
+    use rustix::fs::{
+        Advice, FallocateFlags, IFlags, OFlags, fadvise, fallocate, fcntl_setfl, ioctl_getflags,
+        ioctl_setflags, statfs,
+    };
 
     /// The `statfs` types of tmpfs and ramfs.
     const VOLATILE_FILE_SYSTEMS: [rustix::fs::FsWord; 2] = [0x0102_1994, 0x8584_58f6];
@@ -33,9 +37,17 @@ mod linux {
         Ok(fcntl_setfl(file, OFlags::DIRECT)?)
     }
 
-    /// Makes all writes to a file synchronous, or those to the new files of a directory.
-    pub fn set_synchronous(file: &File) -> io::Result<()> {
-        Ok(ioctl_setflags(file, ioctl_getflags(file)? | IFlags::SYNC)?)
+    /// Sets whether all writes to a file are synchronous, or those to the new files of a directory.
+    pub fn set_synchronous(file: &File, is_synchronous: bool) -> io::Result<()> {
+        let mut flags = ioctl_getflags(file)?;
+        flags.set(IFlags::SYNC, is_synchronous);
+        Ok(ioctl_setflags(file, flags)?)
+    }
+
+    /// Frees the blocks of a part of a file, which then reads as zeros.
+    pub fn punch_hole(file: &File, part: Range<u64>) -> io::Result<()> {
+        let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        Ok(fallocate(file, mode, part.start, part.end - part.start)?)
     }
 
     pub fn is_synchronous(file: &File) -> io::Result<bool> {
@@ -51,6 +63,7 @@ mod linux {
 mod portable {
     use std::fs::File;
     use std::io;
+    use std::ops::Range;
     use std::path::Path;
 
     pub fn sleeps() -> Option<u64> {
@@ -65,7 +78,11 @@ mod portable {
         Ok(())
     }
 
-    pub fn set_synchronous(_: &File) -> io::Result<()> {
+    pub fn punch_hole(_: &File, _: Range<u64>) -> io::Result<()> {
+        Ok(())
+    }
+
+    pub fn set_synchronous(_: &File, _: bool) -> io::Result<()> {
         Err(io::Error::new(io::ErrorKind::Unsupported, "only Linux has this flag"))
     }
 
@@ -86,10 +103,11 @@ mod tests {
     #[test]
     fn other_systems_lack_what_sled_needs_but_nothing_that_fjall_needs() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        assert!(set_synchronous(file.as_file()).unwrap_err().to_string().contains("only Linux"));
+        assert!(set_synchronous(file.as_file(), true).unwrap_err().to_string().contains("only Linux"));
         assert!(!is_synchronous(file.as_file()).unwrap() && !is_in_memory(file.path()).unwrap());
         start_write_back(file.as_file()).unwrap();
         bypass_cache(file.as_file()).unwrap();
+        punch_hole(file.as_file(), 0..1).unwrap();
         assert_eq!(sleeps(), None);
     }
 }

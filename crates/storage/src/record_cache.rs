@@ -227,6 +227,14 @@ impl<E: Engine> Engine for CachedEngine<E> {
         self.engine.compact(live_bytes, effort)
     }
 
+    fn set_cluster_version(&self, version: u32) {
+        self.engine.set_cluster_version(version);
+    }
+
+    fn cluster_version(&self) -> u32 {
+        self.engine.cluster_version()
+    }
+
     fn reusable_file_bytes(&self) -> u64 {
         self.engine.reusable_file_bytes()
     }

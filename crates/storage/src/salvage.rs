@@ -42,7 +42,7 @@ pub fn salvage(kind: Kind, dir: &Path, copy: &dyn Engine) -> Result<Vec<Loss>> {
 
 /// Receives what an engine can read, and what it can't.
 pub(super) struct Sink<'a> {
-    copy: &'a dyn Engine,
+    pub copy: &'a dyn Engine,
     batch: Batch,
     bytes: usize,
     /// The prefixes of the keyspaces in the copy.

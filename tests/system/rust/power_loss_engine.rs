@@ -35,6 +35,7 @@ fn batch(n: u64, large: bool) -> Batch {
 
 fn create(kind: Kind, dir: &Path) -> std::sync::Arc<dyn Engine> {
     let engine = storage::open(kind, dir, &OPTIONS).unwrap();
+    engine.set_cluster_version(rushkv::meta::supported_version());
     (0..3).for_each(|part| engine.load(&key(0, part)[..2], &[], true).unwrap());
     engine
 }

@@ -53,6 +53,7 @@ pub fn is_due(engine: &dyn Engine, is_suspect: bool) -> Result<Option<String>, S
 /// # Errors
 /// Fails if `new` can't be written.
 pub fn rebuild(old: &dyn Engine, new: &dyn Engine) -> Result<Result<RebuildReport, String>, StoreError> {
+    new.set_cluster_version(old.cluster_version());
     let mut report = RebuildReport::default();
     let others = [
         (Bound::Unbounded, Bound::Excluded(Bytes::from_static(&[DATA]))),

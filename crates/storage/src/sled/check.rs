@@ -16,6 +16,7 @@ use super::log::{Body, SEGMENT_BYTES};
 use super::note::{Checksum, Note};
 use super::pages::{CHECKPOINT_LEAF, Cause, Defect, FIRST_LEAF, Pages, newest_snapshot};
 use super::tree::Leaf;
+use super::values::{Reference, ValueFile};
 use crate::durable_mark::DurableMark;
 use crate::{Error, Kind, Result};
 
@@ -79,12 +80,17 @@ fn find_corruption(dir: &Path, pages: &Pages) -> io::Result<Option<String>> {
     if is_blob_missing {
         return Ok(Some("a file in blobs is missing".into()));
     }
-    Ok(has_lost_records(pages).then(|| LOST_RECORDS.into()))
+    let mut has_references = false;
+    if has_lost_records(pages, |value| has_references |= Reference::decode(value).is_some()) {
+        return Ok(Some(LOST_RECORDS.into()));
+    }
+    let are_values_missing = has_references && ValueFile::length_in(dir)? == 0;
+    Ok(are_values_missing.then(|| "the file values is missing or empty".into()))
 }
 
 /// Returns whether records are missing or outdated, although no defect accounts for that. A missing blob does not: a lost
-/// segment may have replaced it.
-pub(super) fn has_lost_records(pages: &Pages) -> bool {
+/// segment may have replaced it. `visit` gets the values that this reads.
+pub(super) fn has_lost_records(pages: &Pages, visit: impl FnMut(&[u8])) -> bool {
     let used = pages.used_segments();
     let is_in_use = |defect: &Defect| used.contains(&(defect.position / SEGMENT_BYTES as u64));
     if pages.defects.iter().any(is_in_use) {
@@ -94,7 +100,7 @@ pub(super) fn has_lost_records(pages: &Pages) -> bool {
         None => pages.checkpoint_needed > 0,
         Some(Note { checksums: None, .. }) => false,
         Some(Note { checksums: Some(expected), .. }) => {
-            checksum_of(pages).is_none_or(|found| !expected.contains(&found))
+            checksum_of(pages, visit).is_none_or(|found| !expected.contains(&found))
         }
     }
 }
@@ -104,12 +110,13 @@ fn note_in(pages: &Pages) -> Option<Note> {
 }
 
 /// Follows the links from the first leaf to the last. Returns `None` if one is missing.
-fn checksum_of(pages: &Pages) -> Option<Checksum> {
+fn checksum_of(pages: &Pages, mut visit: impl FnMut(&[u8])) -> Option<Checksum> {
     let mut checksum = Checksum::default();
     let mut leaf = Leaf::read(pages, FIRST_LEAF)?;
     loop {
         for (key, value) in &leaf.records {
             checksum.add(key, value);
+            visit(value);
         }
         let Some(high) = leaf.header.high else { return Some(checksum) };
         leaf = Leaf::read(pages, leaf.header.next).filter(|next| next.header.low == high)?;

@@ -1,6 +1,6 @@
 //! The sled 0.34 storage engine: a log-structured B-link tree.
 //!
-//! This module makes up for five things that sled lacks:
+//! This module makes up for six things that sled lacks:
 //! - **Durability.** sled uses `sync_file_range` instead of fsync, and does not sync blob files at all, so its
 //!   `flush()` does not make data durable. Worse, sled overwrites a segment as soon as it *believes* that the contents
 //!   are safe elsewhere. In a test without the measures below (`tests/system/rust/power_loss_engine.rs`), 30000 batches were
@@ -17,6 +17,7 @@
 //!   batch is still atomic, because a start rolls back a [failed one](failed_batch).
 //! - **Backpressure.** sled deadlocks if too many of its writes are queued. So batches are collected in a [buffer], which the
 //!   [writer] applies as one.
+//! - **A bound on its cache**, if values are large. These are kept in [another file](values).
 //! - **Detection of corruption.** sled takes a corrupted message for a torn write, and destroys the data after it. So the
 //!   files are [checked](check) first, and a [salvage] reads them without sled.
 //!
@@ -25,14 +26,14 @@
 //! process exits after such an error anyway.
 //!
 //! # Locks
-//! The lock order is `writer`, then `state`.
+//! The lock order is `checkpoint`, `writer`, then `state`.
 //!
 //! `writer` serialises batches and the opening of views. Before a batch is applied, the old values of its keys are read
 //! while readers continue. The lock ensures that no other batch changes these values in the meantime. It costs nothing,
 //! because sled applies only one batch at a time anyway.
 //!
 //! `state` is locked exclusively while a batch is applied. Each read and each chunk of a scan takes a shared lock, so
-//! that the tree does not change while it is being read.
+//! that the tree does not change while it is being read, and the space of a large value is not reused.
 
 mod buffer;
 pub(super) mod check;
@@ -45,6 +46,7 @@ mod note;
 mod pages;
 pub(super) mod salvage;
 mod tree;
+mod values;
 mod view;
 mod writer;
 
@@ -71,6 +73,7 @@ use super::{
 };
 use buffer::Buffer;
 pub(super) use failed_batch::FailedBatch;
+use values::{Reference, Space, ValueFile};
 use view::SledView;
 use writer::Writer;
 
@@ -85,6 +88,10 @@ const READ_ATTEMPTS_MAX: usize = 4;
 /// How long to wait for sled's file lock when the engine is opened. sled's background threads may hold the lock for a
 /// moment after the last handle was dropped.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
+
+/// The engine makes a checkpoint of its own once replaced values take up this much of their file. Short log entries can replace large
+/// values, so the node's checkpoints may be too rare.
+const REPLACED_BYTES_MAX: u64 = 64 << 20;
 
 pub(super) struct Sled {
     dir: PathBuf,
@@ -108,6 +115,7 @@ struct Shared {
     /// errors, such as a full disk during a large write, the next write would wait forever for a buffer that is never
     /// completed. The first error is kept so that every later call can report the original reason.
     failed: OnceLock<String>,
+    values: ValueFile,
     writer: Mutex<Writer>,
     state: RwLock<State>,
 }
@@ -143,8 +151,9 @@ impl Sled {
                 }
             }
         };
-        let writer =
-            Writer::open(&db).map_err(|error| convert(error, || format!("opening {}", dir.display())))?;
+        let values = ValueFile::open(dir, true)?;
+        let writer = Writer::open(&db, dir, &values)
+            .map_err(|error| convert(error, || format!("opening {}", dir.display())))?;
         let mark = DurableMark::open(dir).map_err(|error| io_error("opening checkpoint.rushkv", error))?;
         // If the old values that open views need exceed this limit, the oldest views expire.
         let preimages = Preimages::new(options.write_buffer_bytes as usize);
@@ -155,6 +164,7 @@ impl Sled {
             shared: Arc::new(Shared {
                 dir: dir.to_path_buf(),
                 failed: OnceLock::new(),
+                values,
                 writer: Mutex::new(writer),
                 state: RwLock::new(state),
             }),
@@ -165,14 +175,14 @@ impl Sled {
     }
 
     /// Appends the number of a new checkpoint to sled's log, after all batches so far, and flushes it. Returns `None` if the last
-    /// number already follows them.
-    fn flush_checkpoint(&self, db: &Db) -> Result<Option<u64>> {
+    /// number already follows them. Also returns the values that these batches have replaced.
+    fn flush_checkpoint(&self, db: &Db) -> Result<(Option<u64>, Vec<Reference>)> {
         let mut writer = self.shared.writer();
         writer.write_buffer(&self.shared)?;
         let has_new_records = self.has_new_records.swap(false, Ordering::Relaxed);
         let numbered = has_new_records.then(|| writer.note_checkpoint(db)).transpose();
         // Keep the lock: if a batch failed before this flush, the flush could wait for ever for that batch's buffer.
-        let flushed = numbered.and_then(|number| db.flush().map(|_| number));
+        let flushed = numbered.and_then(|number| db.flush().map(|_| (number, writer.take_replaced())));
         self.shared.record_failure(flushed.map_err(|error| convert(error, || "checkpointing".into())))
     }
 }
@@ -219,11 +229,11 @@ impl State {
         self.db.as_ref().ok_or_else(|| closed_error(Kind::Sled))
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+    fn get(&self, key: &[u8], values: &ValueFile) -> Result<Option<Bytes>> {
         let db = self.db()?;
         match self.buffer.get(key) {
             Some(value) => Ok(value.clone()),
-            None => Ok(stored(db, key)?.as_ref().map(to_bytes)),
+            None => stored(db, key)?.map(|stored| values.resolve(key, &stored)).transpose(),
         }
     }
 
@@ -231,7 +241,7 @@ impl State {
         let db = self.db()?;
         match self.buffer.get(key) {
             Some(value) => Ok(value.as_ref().map_or(0, Bytes::len)),
-            None => Ok(stored(db, key)?.map_or(0, |value| value.len())),
+            None => Ok(stored(db, key)?.map_or(0, |stored| values::value_bytes(&stored))),
         }
     }
 
@@ -253,7 +263,7 @@ impl Engine for Sled {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        self.shared.read().get(key)
+        self.shared.read().get(key, &self.shared.values)
     }
 
     fn value_bytes(&self, key: &[u8]) -> Result<usize> {
@@ -269,7 +279,7 @@ impl Engine for Sled {
             let state = self.shared.read();
             for write in writes {
                 if state.preimages.needs_preimage(write.key()) {
-                    kept.push((write.key().clone(), state.get(write.key())?));
+                    kept.push((write.key().clone(), state.get(write.key(), &self.shared.values)?));
                 }
             }
         }
@@ -280,7 +290,20 @@ impl Engine for Sled {
         state.buffer.add(writes);
         let is_full = state.buffer.is_full();
         drop(state);
-        if is_full { writer.write_buffer(&self.shared) } else { Ok(()) }
+        if is_full {
+            writer.write_buffer(&self.shared)?;
+        }
+        let needs_checkpoint = writer.replaced_bytes() >= REPLACED_BYTES_MAX;
+        drop(writer);
+        if needs_checkpoint { self.checkpoint() } else { Ok(()) }
+    }
+
+    fn set_cluster_version(&self, version: u32) {
+        self.shared.values.set_cluster_version(version);
+    }
+
+    fn cluster_version(&self) -> u32 {
+        self.shared.values.cluster_version()
     }
 
     fn view(&self) -> Result<Box<dyn View>> {
@@ -304,16 +327,24 @@ impl Engine for Sled {
         // first one has already fsynced.
         let mut synced = self.checkpoint.lock();
         let db = self.shared.read().db()?.clone();
-        let number = self.flush_checkpoint(&db)?;
+        let (number, replaced) = self.flush_checkpoint(&db)?;
         self.shared.record_failure(
             synced.sync(&self.dir).map_err(|error| io_error("syncing the engine's files", error)),
         )?;
-        let Some(number) = number else { return Ok(()) };
-        self.mark.write(number).map_err(|error| io_error("writing checkpoint.rushkv", error))
+        if let Some(number) = number {
+            self.mark.write(number).map_err(|error| io_error("writing checkpoint.rushkv", error))?;
+        }
+        let freed = Space::of(replaced.into_iter().map(Reference::extent));
+        // Writers can go on while the blocks are released, because none of them can get this space yet.
+        self.shared.values.release(&freed);
+        self.shared.writer().space.add(&freed);
+        Ok(())
     }
 
     fn compact(&self, _live_bytes: u64, _effort: Effort) -> Result<Option<Obstacle>> {
-        self.fill_segment().map(|()| None)
+        self.fill_segment()?;
+        // This frees the space of the replaced values.
+        self.checkpoint().map(|()| None)
     }
 
     /// Returns the size of sled's main file. This file contains the small records and hardly ever shrinks.
@@ -369,7 +400,7 @@ fn make_synchronous(dir: &Path) -> Result<()> {
     let io = |error| io_error(format!("preparing {}", dir.display()), error);
     let blobs = dir.join("blobs");
     std::fs::create_dir_all(&blobs).map_err(io)?;
-    let mark = |path: &Path| os::set_synchronous(&File::open(path)?);
+    let mark = |path: &Path| os::set_synchronous(&File::open(path)?, true);
     let is_inherited = || -> std::io::Result<bool> {
         let path = dir.join("probe");
         let is_synchronous = os::is_synchronous(&File::create(&path)?);

@@ -13,16 +13,19 @@ use super::check::{LOST_RECORDS, has_lost_records};
 use super::io_error;
 use super::pages::{Cause, FIRST_LEAF, Pages};
 use super::tree::{Header, Leaf, children_of};
+use super::values::ValueFile;
 use crate::Result;
 use crate::salvage::{Loss, Sink};
 
 pub(crate) fn read(dir: &Path, sink: &mut Sink<'_>) -> Result<()> {
     let pages =
         Pages::read(dir).map_err(|error| io_error(format!("reading {}", dir.join("db").display()), error))?;
+    let values = ValueFile::open(dir, false)?;
+    sink.copy.set_cluster_version(values.cluster_version());
     let gap =
         match pages.defects.iter().find(|defect| matches!(defect.cause, Cause::Gap | Cause::FailedBatch)) {
             Some(defect) => Some(defect.describe()),
-            None => has_lost_records(&pages).then(|| LOST_RECORDS.into()),
+            None => has_lost_records(&pages, |_| ()).then(|| LOST_RECORDS.into()),
         };
     if let Some(gap) = &gap {
         sink.lose(Loss::Unknown(gap.clone()));
@@ -47,10 +50,14 @@ pub(crate) fn read(dir: &Path, sink: &mut Sink<'_>) -> Result<()> {
         let high = high.into_iter().chain(next_low).min();
         let keys = (Included(low), high.clone().map_or(Unbounded, Excluded));
         for (key, value) in leaf.records.range(keys.clone()) {
+            let Ok(value) = values.resolve(key, value) else {
+                sink.lose(Loss::Value(key.clone()));
+                continue;
+            };
             if leaf.outdated.contains(key) {
                 sink.lose(Loss::Outdated(key.clone()));
             }
-            sink.put(key.clone(), value.clone())?;
+            sink.put(key.clone(), value)?;
         }
         if leaf.has_lost_change {
             sink.lose(Loss::Range(keys));

@@ -18,8 +18,8 @@ const CHUNK_PAIRS_FIRST: usize = 16;
 /// Maximum number of pairs in a chunk. Each chunk is twice as large as the previous one until it reaches this limit.
 /// Reading that many pairs from the cache takes about 100 us.
 const CHUNK_PAIRS_MAX: usize = 256;
-/// Size in bytes at which a chunk ends even if it contains fewer pairs than allowed.
-const CHUNK_BYTES_MAX: usize = 256 * 1024;
+/// A chunk also ends once it has this many bytes for each pair that it may have. A scan of a node holds a chunk of every partition.
+const PAIR_BYTES_MAX: usize = 1024;
 
 pub(super) struct SledView {
     pub(super) shared: Arc<Shared>,
@@ -39,7 +39,7 @@ impl View for SledView {
         state.check(self.view_id)?;
         match state.preimages.get(key, self.view_id) {
             Some(value) => Ok(value.clone()),
-            None => state.get(key),
+            None => state.get(key, &self.shared.values),
         }
     }
 
@@ -136,7 +136,8 @@ impl Scan<'_> {
                 (key.clone(), value.clone())
             } else {
                 let Some((key, value)) = tree.next().transpose()? else { continue };
-                (key, Some(to_bytes(&value)))
+                let value = self.view.shared.values.resolve(&key, &value)?;
+                (key, Some(value))
             };
             keys += 1;
             bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
@@ -144,7 +145,7 @@ impl Scan<'_> {
             if let Some(value) = value {
                 self.chunk.push_back((key.clone(), value));
             }
-            if keys >= self.chunk_pairs || bytes >= CHUNK_BYTES_MAX {
+            if keys >= self.chunk_pairs || bytes >= self.chunk_pairs * PAIR_BYTES_MAX {
                 return Ok(Some(key));
             }
         }

@@ -8,15 +8,20 @@
 //! 1. sled is flushed after each batch, so the writes of several batches never add up. The buffer makes that affordable.
 //! 2. sled frees its segments before a batch starts. It can't free any more of them during the batch, however large that is.
 
+use std::fs::File;
+use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use sled::Db;
 
 use super::buffer::Buffer;
 use super::note::{Checksum, Note};
-use super::{Shared, convert, stored};
+use super::values::{Reference, Space, ValueFile};
+use super::{Shared, convert, io_error, stored};
 use crate::Result;
 
 /// The tree with the note, as the value of the empty key.
@@ -28,28 +33,56 @@ const READERS_WAIT_STEP: Duration = Duration::from_micros(200);
 /// Each collection advances the epoch at most once, and runs only some of the work that is due.
 const COLLECTIONS_PER_STEP: usize = 16;
 
+/// A key and what sled stores for it, which is `None` if the key is deleted.
+type Stored = (Bytes, Option<Bytes>);
+
 /// The right to change the records.
+#[derive(Default)]
 pub(super) struct Writer {
     /// That of the records in sled, unless some were unreadable at the start.
     checksum: Option<Checksum>,
     /// The number of the last note.
     number: u64,
+    pub space: Space,
+    /// The large values that batches have replaced since the last checkpoint, and the size of their extents.
+    replaced: Vec<Reference>,
+    replaced_bytes: u64,
 }
 
 impl Writer {
-    pub fn open(db: &Db) -> sled::Result<Writer> {
+    pub fn open(db: &Db, dir: &Path, values: &ValueFile) -> sled::Result<Writer> {
         // This tree has to be the second one: `pages.rs` knows the number of its leaf.
         let stored = db.open_tree(CHECKPOINT_TREE)?.get([])?;
         let note = stored.and_then(|bytes| Note::decode(&bytes)).unwrap_or_default();
-        let checksum = match note.checksums {
-            Some([before, after]) if before == after => Some(after),
-            // A crash has left open whether the batch followed the note.
-            // The replica that owns an unreadable record reports it, and the others can still run.
-            _ => checksum_of(db)
-                .inspect_err(|error| tracing::warn!(%error, "can't read all records: no checksum is kept"))
-                .ok(),
+        let length = ValueFile::length_in(dir)?;
+        let (checksum, used) = match note.checksums {
+            Some([before, after]) if before == after && length == 0 => (Some(after), Vec::new()),
+            // A crash has left open whether the batch followed the note, or the references have to be found.
+            _ => match survey(db) {
+                Ok((checksum, used)) => (Some(checksum), used),
+                // The replica that owns an unreadable record reports it, and the others can still run.
+                Err(error) => {
+                    tracing::warn!(%error, "can't read all records: no checksum is kept");
+                    (None, std::iter::once(0..length).collect())
+                }
+            },
         };
-        Ok(Writer { checksum, number: note.number })
+        let space = Space::around(used, length);
+        if length > 0 {
+            // What this start has recovered has to be durable before the space of other values is released.
+            File::open(dir.join("db"))?.sync_all()?;
+            values.release(&space);
+        }
+        Ok(Writer { checksum, number: note.number, space, ..Writer::default() })
+    }
+
+    pub fn replaced_bytes(&self) -> u64 {
+        self.replaced_bytes
+    }
+
+    pub fn take_replaced(&mut self) -> Vec<Reference> {
+        self.replaced_bytes = 0;
+        std::mem::take(&mut self.replaced)
     }
 
     /// Appends a note for a new checkpoint to sled's log, and returns its number.
@@ -73,16 +106,41 @@ impl Writer {
         if state.buffer.is_empty() {
             return Ok(());
         }
-        let next = self.checksum.map(|checksum| checksum_after(checksum, &db, &state.buffer));
+        let mut changes: Vec<Stored> =
+            state.buffer.changes().map(|(key, value)| (key.clone(), value.clone())).collect();
         drop(state);
+        let written = shared.values.store(&mut changes, &mut self.space);
+        shared.record_failure(written.map_err(|error| io_error("writing the file values", error)))?;
+        let next = self.checksum.map(|checksum| self.note_changes(checksum, &db, &changes));
         let next = shared.record_failure(next.transpose())?;
-        let written = self.apply_and_flush(&db, shared, next);
+        let written = self.apply_and_flush(&db, shared, to_batch(changes), next);
         shared.record_failure(written.map_err(|error| convert(error, || "applying a batch".into())))
     }
 
-    fn apply_and_flush(&mut self, db: &Db, shared: &Shared, next: Option<Checksum>) -> sled::Result<()> {
-        let batch = to_batch(&shared.read().buffer);
+    /// Remembers the large values that the changes replace. Returns the checksum that the records will have after them.
+    fn note_changes(&mut self, mut checksum: Checksum, db: &Db, changes: &[Stored]) -> Result<Checksum> {
+        for (key, value) in changes {
+            if let Some(replaced) = stored(db, key)? {
+                checksum.subtract(key, &replaced);
+                if let Some(reference) = Reference::decode(&replaced) {
+                    self.replaced_bytes += reference.extent().end - reference.extent().start;
+                    self.replaced.push(reference);
+                }
+            }
+            if let Some(value) = value {
+                checksum.add(key, value);
+            }
+        }
+        Ok(checksum)
+    }
 
+    fn apply_and_flush(
+        &mut self,
+        db: &Db,
+        shared: &Shared,
+        batch: sled::Batch,
+        next: Option<Checksum>,
+    ) -> sled::Result<()> {
         run_deferred_work();
         // The note has to be durable before the batch. At the end of this write, sled also frees the segments.
         self.write_note(db, next)?;
@@ -94,35 +152,28 @@ impl Writer {
         self.checksum = next;
         // Readers can continue during the flush.
         drop(state);
-        db.flush().map(drop)
+        db.flush()?;
+        // sled's garbage, such as buffers of 512 KiB, would stay with this thread until it has much more. Many threads write in turn.
+        crossbeam_epoch::pin().flush();
+        Ok(())
     }
 }
 
-fn checksum_of(db: &Db) -> sled::Result<Checksum> {
+/// Reads all records. Returns their checksum, and the extents of the large values.
+fn survey(db: &Db) -> sled::Result<(Checksum, Vec<Range<u64>>)> {
     let mut checksum = Checksum::default();
+    let mut used = Vec::new();
     for pair in db.iter() {
         let (key, value) = pair?;
         checksum.add(&key, &value);
+        used.extend(Reference::decode(&value).map(Reference::extent));
     }
-    Ok(checksum)
+    Ok((checksum, used))
 }
 
-/// Returns the checksum that the records will have once the buffer is applied.
-fn checksum_after(mut checksum: Checksum, db: &Db, buffer: &Buffer) -> Result<Checksum> {
-    for (key, value) in buffer.changes() {
-        if let Some(replaced) = stored(db, key)? {
-            checksum.subtract(key, &replaced);
-        }
-        if let Some(value) = value {
-            checksum.add(key, value);
-        }
-    }
-    Ok(checksum)
-}
-
-fn to_batch(buffer: &Buffer) -> sled::Batch {
+fn to_batch(changes: Vec<Stored>) -> sled::Batch {
     let mut batch = sled::Batch::default();
-    for (key, value) in buffer.changes() {
+    for (key, value) in changes {
         match value {
             Some(value) => batch.insert(key.as_ref(), value.as_ref()),
             None => batch.remove(key.as_ref()),
@@ -160,7 +211,7 @@ mod tests {
         for checksum in [Some(Checksum::default()), None] {
             let dir = tempfile::tempdir().unwrap();
             let db = sled::Config::new().path(dir.path()).flush_every_ms(None).open().unwrap();
-            let mut writer = Writer { checksum, number: 0 };
+            let mut writer = Writer { checksum, ..Writer::default() };
             for _ in 0..3 {
                 writer.write_note(&db, checksum).unwrap();
                 let written_bytes = db.flush().unwrap();

@@ -101,6 +101,7 @@ impl Stores {
         let options = Options::default();
         let open = |kind, dir: &tempfile::TempDir| -> Arc<dyn Engine> {
             let engine = crate::open(kind, dir.path(), &options).unwrap();
+            engine.set_cluster_version(rushkv_base::version::supported_version());
             engine.load(b"d1", &[], true).unwrap();
             engine
         };
