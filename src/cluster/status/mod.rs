@@ -270,6 +270,7 @@ impl ClusterStatus {
                 .map(|(number, silence)| (number.0, ms(silence)))
                 .collect(),
             disk_reserve_bytes: self.replicas.disk.reserve_bytes,
+            replicas_max: self.replicas.memory.replicas_max,
             clock_unix_ms: unix_ms(),
             epoch: self.view.metadata().map_or(0, |state| state.epoch.0),
             ..v1::DescribeResponse::default()

@@ -8120,6 +8120,9 @@ pub struct PeerState {
     /// As in Node.
     #[prost(bool, tag = "19")]
     pub bootstraps_alone: bool,
+    /// As in DescribeResponse.
+    #[prost(uint32, tag = "30")]
+    pub replicas_max: u32,
     /// As in Handshake.
     #[prost(bytes = "bytes", tag = "20")]
     pub greeting: ::prost::bytes::Bytes,
@@ -8296,6 +8299,9 @@ pub struct DescribeResponse {
     /// The epoch of the newest state of the metadata group that the node has applied.
     #[prost(uint64, tag = "11")]
     pub epoch: u64,
+    /// The number of replicas that the node has memory for. 0 if its release does not report that.
+    #[prost(uint32, tag = "20")]
+    pub replicas_max: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcceptLossHereRequest {

@@ -123,6 +123,7 @@ impl Membership {
             written: self.replicas.all().iter().any(|(_, replica)| replica.totals.is_written()),
             disk_free_bytes: self.replicas.disk.free_bytes(),
             disk_reserve_bytes: self.replicas.disk.reserve_bytes,
+            replicas_max: self.replicas.memory.replicas_max,
             ..v1::PeerState::default()
         };
         let Some(local_member) = self.view.local_member() else {
