@@ -169,9 +169,9 @@ settings! {
     "weight" = 1 => weight: u32, Kind::Number { min: 1, max: WEIGHT_MAX as u64 }, Reload::Restart;
 
     /// Memory for this node: a size of at least "128MiB", or a percentage of the memory limit, such as "50%". "auto"
-    /// uses half of the limit, at least 128MiB and at most 256MiB, or 1GiB if the limit is 8GiB or more.
-    /// The limit is that of the service or container, or
-    /// the memory of the machine. With more memory, the node caches more records.
+    /// uses half of the limit up to 256MiB, or an eighth of it up to 1GiB, whichever is more, and at least 128MiB.
+    /// The limit is that of the service or container, or the memory of the machine. With more memory, the node caches
+    /// more records, and can hold more replicas.
     "memory" = "auto" => memory_bytes: u64, Kind::Memory, Reload::Restart;
 
     /// Serve the console for browsers at addr. It has no more rights than the HTTP API, which this does not turn off.

@@ -37,6 +37,7 @@ use crate::api::server::grpc;
 use crate::cluster::options::{Options, Security};
 use crate::config::{self, Config, LoadedConfig, Problem, Sources};
 use crate::node::{Node, recorded_name};
+use crate::replicas::memory::Memory;
 use crate::supervisor::Failure;
 use crate::{dev_build, disk, error, limits, metrics};
 use admin_socket::AdminSocket;
@@ -188,7 +189,7 @@ fn start(sources: Sources, mut loaded: LoadedConfig) -> ExitCode {
     });
     let connections_max = process::connections_max(open_files);
     tracing::debug!(?open_files, connections_max, "limit on open files");
-    let runtime = match runtime() {
+    let runtime = match runtime(&Memory::of(loaded.config.memory_bytes)) {
         Ok(runtime) => runtime,
         Err(error) => {
             error!(%error, "can't start the runtime");
@@ -375,11 +376,12 @@ fn open_error(dir: &Path, error: &error::Error) -> Failure {
 /// Creates a runtime with one worker thread for every two cores. Other threads run the log writer, the storage engine's
 /// flushes and compactions, batches that wait for the disk, and the kernel's network stack. More workers would compete
 /// with these threads and with each other, which would cost more than it gains.
-fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+fn runtime(memory: &Memory) -> std::io::Result<tokio::runtime::Runtime> {
     let cores = crate::runtime::cores();
     let workers = (cores / 2).max(1);
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)
+        .max_blocking_threads(memory.threads_max)
         .thread_name("rushkv-worker")
         .enable_all()
         .build()

@@ -11,6 +11,7 @@ use tracing::Level;
 use super::args::Recover;
 use super::{EXIT_FAILED, exit_code, logging, runtime};
 use crate::cluster::recovery::{Plan, apply, inspect, plan};
+use crate::replicas::memory::Memory;
 
 pub const HELP: &str = "\
 Use this only if the disks are permanently lost, or were reset to older copies. If enough nodes can
@@ -53,7 +54,7 @@ pub(super) fn run(step: &Recover) -> ExitCode {
 }
 
 fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    runtime().map_err(|error| format!("can't start the runtime: {error}"))?.block_on(work)
+    runtime(&Memory::default()).map_err(|error| format!("can't start the runtime: {error}"))?.block_on(work)
 }
 
 fn make_plan(reports: &[PathBuf], lost: &[String], is_rolled_back: bool) -> Result<ExitCode, String> {

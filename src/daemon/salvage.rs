@@ -14,6 +14,7 @@ use super::args::Salvage;
 use super::{EXIT_FAILED, logging, runtime};
 use crate::cluster::recovery::salvage::{Error, Options, Output, Report, salvage};
 use crate::kv::Record;
+use crate::replicas::memory::Memory;
 use crate::storage::KeyRange;
 
 const EXIT_USAGE: u8 = 2;
@@ -50,7 +51,7 @@ pub(super) fn run(args: &Salvage) -> ExitCode {
     };
     let mut printer =
         Printer { records: BufWriter::new(io::stdout().lock()), includes_outdated: args.include_outdated };
-    let saved = match runtime() {
+    let saved = match runtime(&Memory::default()) {
         Ok(runtime) => runtime.block_on(salvage(&options, &mut printer)),
         Err(error) => Err(Error::Refused(format!("can't start the runtime: {error}"))),
     };

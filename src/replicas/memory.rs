@@ -20,10 +20,16 @@ pub const NORMAL_BYTES: u64 = 256 * MIB;
 /// connection. Another node may forward the calls of all its clients over a single connection.
 const REQUEST_BYTES_ADDED: u64 = 16 * MIB;
 
+/// The memory that a replica needs besides its records. An idle one has 120 KiB.
+const REPLICA_BYTES: u64 = 160 * 1024;
+
+/// The state of the replicas may take a third of the total. The other shares leave that much.
+const REPLICAS_DIVISOR: u64 = 3;
+
 /// The setting `memory`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Amount {
-    /// Half of the memory limit, but at most 256 MiB, or 1 GiB from a limit of 8 GiB on. The rest is for the page cache, and
+    /// Half of the memory limit up to 256 MiB, or an eighth of it up to 1 GiB, whichever is more. The rest is for the page cache, and
     /// for buffers that fill up only briefly.
     Auto,
     /// A percentage of the memory limit.
@@ -36,8 +42,7 @@ impl Amount {
     /// that the process may use: see [`limit`].
     pub fn resolve(self, limit: u64) -> u64 {
         let bytes = match self {
-            Amount::Auto if limit >= 8192 * MIB => 1024 * MIB,
-            Amount::Auto => (limit / 2).min(NORMAL_BYTES),
+            Amount::Auto => (limit / 2).min(NORMAL_BYTES).max((limit / 8).min(1024 * MIB)),
             Amount::Percent(percent) => limit.saturating_mul(percent) / 100,
             Amount::Bytes(bytes) => bytes,
         };
@@ -73,6 +78,10 @@ pub struct Memory {
     pub work_bytes: usize,
     /// Maximum size of the overwritten records that snapshots keep.
     pub snapshot_bytes: usize,
+    /// The number of replicas that the node has memory for. The cluster gives it more only to replace lost ones.
+    pub replicas_max: u32,
+    /// Maximum number of threads for work that blocks. Each keeps a stack, and free blocks of the allocator.
+    pub threads_max: usize,
 }
 
 impl Memory {
@@ -115,6 +124,20 @@ impl Memory {
             scans_max: SCANS_MAX.min((reduced / MIB) as usize),
             work_bytes: share(4, 128) as usize,
             snapshot_bytes: (reduced / 8) as usize,
+            replicas_max: u32::try_from(total / REPLICAS_DIVISOR / REPLICA_BYTES).unwrap_or(u32::MAX),
+            // Applies and the two queues of readers need up to 160. If all threads wait for the disk, other tasks can stall, too.
+            threads_max: (total / MIB).clamp(192, 512) as usize,
+        }
+    }
+
+    /// Logs a warning if the node starts with more replicas than it has memory for. It has to open them anyway.
+    pub fn warn_of_replicas(&self, replicas: usize) {
+        if replicas > self.replicas_max as usize {
+            let mib = mib_for_replicas(replicas as u64);
+            tracing::warn!(
+                replicas,
+                "the replicas need more than the setting memory allows; raise it to {mib}MiB, or add nodes"
+            );
         }
     }
 
@@ -133,6 +156,11 @@ impl Memory {
         }
         u64::MAX
     }
+}
+
+/// Returns the lowest setting `memory` that is enough for this many replicas, in MiB.
+pub fn mib_for_replicas(replicas: u64) -> u64 {
+    (replicas * REPLICA_BYTES * REPLICAS_DIVISOR).div_ceil(MIB)
 }
 
 impl Default for Memory {
@@ -257,6 +285,15 @@ mod tests {
     }
 
     #[test]
+    fn the_memory_that_a_hint_names_is_just_enough_for_its_replicas() {
+        for replicas in [300, 1024, 4096] {
+            let mib = mib_for_replicas(replicas.into());
+            assert!(Memory::of(mib * MIB).replicas_max >= replicas);
+            assert!(Memory::of((mib - 1) * MIB).replicas_max < replicas);
+        }
+    }
+
+    #[test]
     fn the_engine_has_the_same_defaults() {
         assert_eq!(Memory::default().engine, storage::Options::default());
     }
@@ -265,7 +302,10 @@ mod tests {
     fn the_total_depends_on_the_limit_unless_it_is_a_size() {
         for (amount, limit_mib, total_mib) in [
             (Amount::Auto, 8 * 1024, 1024),
-            (Amount::Auto, 7 * 1024, 256),
+            (Amount::Auto, 64 * 1024, 1024),
+            (Amount::Auto, 7850, 981),
+            (Amount::Auto, 3900, 487),
+            (Amount::Auto, 1024, 256),
             (Amount::Auto, 300, 150),
             (Amount::Auto, 100, 128),
             (Amount::Percent(50), 64 * 1024, 32 * 1024),

@@ -77,7 +77,6 @@ fn outcome(case: &Case) -> String {
         Err(problems) => problems.iter().map(|problem| format!("{problem}\n")).collect(),
     };
     text.replace(&dir.path().display().to_string(), "/etc/rushkv")
-        .replace("resolves to 1GiB", "resolves to 256MiB")
 }
 
 /// Returns the problems in a configuration file.
@@ -222,7 +221,7 @@ fn memory_is_a_size_a_percentage_or_derived_from_the_limit() {
         load(&Case { flags: &[&flag], ..Case::default() })
     };
     for (memory, mib, is_warning) in [
-        ("auto", 256, false),
+        ("auto", 512, false),
         ("50%", 2048, false),
         ("1GiB", 1024, false),
         ("1%", 128, false),

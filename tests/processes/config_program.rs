@@ -28,7 +28,11 @@ fn run_and_capture(dir: &TempDir, args: &[&str]) -> String {
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr),
     );
-    text.replace(env!("CARGO_PKG_VERSION"), "VERSION").replace("resolves to 1GiB", "resolves to 256MiB")
+    // The default depends on the memory of the machine.
+    let shown = "resolves to 256MiB";
+    let memory = text.lines().find(|line| line.starts_with("memory = \"auto\""));
+    let resolved = memory.and_then(|line| line.rsplit_once("; ")).map_or(shown, |(_, resolved)| resolved);
+    text.replace(env!("CARGO_PKG_VERSION"), "VERSION").replace(resolved, shown)
 }
 
 fn dir_with(text: &str) -> TempDir {

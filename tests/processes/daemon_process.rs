@@ -163,7 +163,7 @@ fn the_allocator_uses_the_settings_of_the_program() {
 #[test]
 #[cfg(all(feature = "jemalloc", target_os = "linux"))]
 fn nodes_with_little_memory_change_the_settings_of_the_allocator() {
-    for (memory, is_changed) in [("memory=128MiB", true), ("memory=256MiB", false)] {
+    for (memory, is_changed) in [("memory=128MiB", true), ("memory=256MiB", true), ("memory=512MiB", false)] {
         let mut daemon = Daemon::start(&["--set", memory]);
         daemon.wait_for_notification(0, "READY=1");
         let environment =

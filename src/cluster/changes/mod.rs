@@ -532,6 +532,7 @@ fn joining(node: &v1::PeerState) -> (meta::Join, Report) {
     let report = Report {
         disk_free_bytes: node.disk_free_bytes,
         disk_reserve_bytes: node.disk_reserve_bytes,
+        replicas_max: node.replicas_max,
         bootstraps_alone: node.bootstraps_alone,
         ..Report::default()
     };

@@ -13,6 +13,7 @@ use crate::meta::{
     Command, Desired, Join, MemberState, MoveControl, Presence, Response, Setting, State, group0_voters,
 };
 use crate::proto::v1;
+use crate::router::watcher::TAILS_MAX;
 use crate::types::{GroupId, NodeId, PartitionId};
 
 const MIB: u64 = 1024 * 1024;
@@ -102,6 +103,11 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
         obstacles.append(&mut waits);
     }
     obstacles.extend(lacks_space);
+    let mut lacks_memory = lack_of_memory(state, &after, &reports);
+    // Lost replicas move even if their new nodes then exceed their memory somewhat.
+    if !matches!(change, Change::Replace(..)) {
+        obstacles.append(&mut lacks_memory);
+    }
     let mut seen = BTreeSet::new();
     obstacles.retain(|why| seen.insert(why.clone()));
     // The change may allow lost replicas to move. The plan shows these moves, but they never prevent the change.
@@ -136,6 +142,11 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
     waits.extend(split_waits.into_iter().chain(lacks_space));
     let mut warnings: Vec<String> =
         waits.iter().map(|why| format!("some replicas will wait: {why}")).collect();
+    warnings.append(&mut lacks_memory);
+    if after.partitions_wanted > state.partitions_wanted && after.partitions_wanted as usize > TAILS_MAX {
+        warnings
+            .push(format!("above {TAILS_MAX} partitions, a watch is refused unless its keys share a tag"));
+    }
     warnings.extend(voters_after.values().any(|voters| voters.len() == 2).then(|| TWO_VOTERS.into()));
     warnings.extend(after.critical_zones().iter().map(|loss| format!("afterwards, {loss}")));
     let assumptions = format!("{} {change} {joining:?} {risk}", state.basis());
@@ -432,6 +443,26 @@ fn check(
         reasons.push(PAUSED.into());
     }
     (reasons, lacks_space)
+}
+
+/// Returns a reason for each node to which a change adds replicas that it has no memory for.
+fn lack_of_memory(before: &State, after: &State, reports: &BTreeMap<NodeId, Report>) -> Vec<String> {
+    let before = final_replicas(before);
+    let lack = |(number, replicas): (NodeId, u64)| {
+        let report = reports.get(&number).filter(|_| before.get(&number) < Some(&replicas))?;
+        report.lack_of_memory(&after.members.get(&number)?.name, replicas)
+    };
+    final_replicas(after).into_iter().filter_map(lack).collect()
+}
+
+/// Returns how many replicas each node will have after all moves and splits. A split leaves both halves on the same nodes.
+fn final_replicas(state: &State) -> BTreeMap<NodeId, u64> {
+    let placement = state.placement();
+    let mut counts: BTreeMap<NodeId, u64> = BTreeMap::new();
+    placement.values().flatten().for_each(|node| *counts.entry(*node).or_default() += 1);
+    let partitions = (placement.len() as u64).max(1);
+    let wanted = u64::from(state.partitions_wanted).max(partitions);
+    counts.into_iter().map(|(node, count)| (node, (count * wanted).div_ceil(partitions))).collect()
 }
 
 fn does_not_respond(name: &str) -> String {

@@ -237,6 +237,7 @@ impl Healer {
                     unreachable: answer.unreachable_ms.iter().map(silence).collect(),
                     disk_free_bytes: answer.node.as_ref().map_or(0, |node| node.disk_free_bytes),
                     disk_reserve_bytes: answer.disk_reserve_bytes,
+                    replicas_max: answer.replicas_max,
                     led: copies(answer.partitions, &halted),
                     bootstraps_alone: answer.node.is_some_and(|node| node.bootstraps_alone),
                 };
@@ -250,6 +251,7 @@ impl Healer {
             unreachable: self.status.unreachable(),
             disk_free_bytes: self.replicas.disk.free_bytes(),
             disk_reserve_bytes: self.replicas.disk.reserve_bytes,
+            replicas_max: self.replicas.memory.replicas_max,
             led: copies(led, &halted),
             bootstraps_alone: node.bootstraps_alone,
         };

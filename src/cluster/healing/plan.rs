@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::hint::START_OR_RECOVER;
 use crate::meta::{Command, MemberState, Move, Presence, SplitCommand, SplitPhase, State};
 use crate::placement::{Candidate, substitute};
+use crate::replicas::memory::mib_for_replicas;
 use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
 use load::Load;
 
@@ -28,10 +29,25 @@ pub struct Report {
     pub disk_free_bytes: u64,
     /// The setting `storage.disk_reserve`.
     pub disk_reserve_bytes: u64,
+    /// The number of replicas that the member has memory for, or 0 if its release does not report that.
+    pub replicas_max: u32,
     /// The partitions that the member leads with a majority.
     pub led: BTreeMap<PartitionId, Copies>,
     /// Whether the member would create a cluster of its own if it started on an empty disk.
     pub bootstraps_alone: bool,
+}
+
+impl Report {
+    /// Returns why the member `name` should not get this many replicas, if they don't fit into its setting `memory`.
+    pub fn lack_of_memory(&self, name: &str, replicas: u64) -> Option<String> {
+        (1..replicas).contains(&u64::from(self.replicas_max)).then(|| {
+            format!(
+                "{name} has memory for {} replicas, not for {replicas}; set its memory to at least {}MiB, or add nodes",
+                self.replicas_max,
+                mib_for_replicas(replicas)
+            )
+        })
+    }
 }
 
 /// The replicas of a partition, as seen by its leader.
@@ -268,7 +284,7 @@ impl View<'_> {
                         && nodes(parent).all(|node| load.is_free(node, bytes)) =>
                 {
                     room -= 1;
-                    nodes(parent).for_each(|node| load.add_split(node, bytes));
+                    nodes(parent).for_each(|node| load.add_child(node, bytes));
                     let generation = state.partitions[&parent].generation;
                     decision.commands.push(Command::Split(SplitCommand::Begin { parent, generation, bytes }));
                 }
@@ -286,7 +302,14 @@ impl View<'_> {
         }
         let (_, copies) = leaders.get(&id).ok_or_else(|| without_majority(id))?;
         let mut nodes = self.state.current_replicas(id).iter().map(|replica| replica.node());
-        if let Some(why) = nodes.clone().find_map(|node| self.refusal(node, copies.bytes / 2, load)) {
+        let refusal = |node: NodeId| {
+            let lack_of_memory = || {
+                let name = &self.state.members.get(&node)?.name;
+                self.reports.get(&node)?.lack_of_memory(name, load.held_by(node) + 1)
+            };
+            lack_of_memory().or_else(|| self.refusal(node, copies.bytes / 2, load))
+        };
+        if let Some(why) = nodes.clone().find_map(refusal) {
             return Err(why);
         }
         let is_moving = !self.state.partitions[&id].is_settled() || !copies.copying.is_empty();
@@ -344,6 +367,12 @@ impl View<'_> {
         let mut suitable: Vec<&Candidate> = spare.into_iter().filter(has_space).collect();
         if suitable.is_empty() {
             return Err("the other nodes have too little disk space; add a node, or grow their disks".into());
+        }
+        suitable.retain(|it| survives(self.reports.get(&it.number), load.held_by(it.number) + 1));
+        if suitable.is_empty() {
+            return Err(
+                "the other nodes have too little memory; add a node, or raise their setting memory".into()
+            );
         }
         // Prefer a node whose replica is still in the group, because it already has data.
         if let Some(known) = suitable.iter().copied().find(|it| has_replica(it)) {
@@ -435,6 +464,7 @@ impl View<'_> {
             Some(_) if !load.has_space(report, to, bytes) => {
                 Some(format!("{name} has too little disk space; grow its disk, or add a node"))
             }
+            Some(own) if !survives(report, load.held_by(to)) => own.lack_of_memory(name, load.held_by(to)),
             Some(_) => None,
         }
     }
@@ -457,6 +487,12 @@ impl View<'_> {
 
 /// The reason why no replica moves while an operator has paused all moves.
 pub const PAUSED: &str = "all moves are paused; to continue, use rushkvctl moves resume";
+
+/// Returns whether a move may leave a node with this many replicas. A missing copy is worse than a node that exceeds its setting
+/// `memory` by a third, so it may get twice its number. With more, the kernel could kill the nodes that are left.
+fn survives(report: Option<&Report>, replicas: u64) -> bool {
+    report.is_none_or(|report| report.replicas_max == 0 || replicas <= 2 * u64::from(report.replicas_max))
+}
 
 /// Returns the number of complete copies of a partition, or 0 if it has no majority.
 fn complete_copies(leaders: &Leaders<'_>, id: PartitionId) -> usize {

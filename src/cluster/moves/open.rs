@@ -88,6 +88,11 @@ impl Reconciler {
             self.replicas.persist_addresses().await?;
         }
         (self.hooks.on_state)(state);
+        if self.view.cluster().is_none() {
+            self.replicas
+                .memory
+                .warn_of_replicas(state.partitions.values().filter(|partition| partition.wants(me)).count());
+        }
         let routing = state.routing().map_err(refused)?;
         self.open_excluded(state, me).await?;
         let present = self.replicas.all().into_iter().map(|(id, replica)| (id, replica.group.key().replica));

@@ -36,8 +36,9 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use position::{Position, Scope};
+use tail::Subscription;
+pub(crate) use tail::TAILS_MAX;
 pub(super) use tail::Tails;
-use tail::{Subscription, TAILS_MAX};
 
 use super::PAUSE;
 use super::feed::Feeds;

@@ -30,7 +30,7 @@ use crate::router::watcher::Watches;
 use crate::types::PartitionId;
 
 /// Maximum number of tails that a user starts. Each occupies a stream to a leader, and the node's other requests need streams, too.
-pub(super) const TAILS_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize / 2;
+pub(crate) const TAILS_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize / 2;
 
 /// How often a tail forgets the keys of former watchers, and ends if none is left.
 const TIDY_INTERVAL: Duration = Duration::from_secs(5);

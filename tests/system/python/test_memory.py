@@ -1,18 +1,24 @@
-"""Runs three nodes under load in cgroups with 512 MiB of memory each. The kernel must not kill any of them."""
+"""Runs nodes under load in cgroups with 512 MiB of memory each. The kernel must not kill any of them."""
 
+import concurrent.futures
 import contextlib
 import json
 import os
 import pathlib
+import re
 import shlex
 import tempfile
 import time
+from collections.abc import Callable
 
 import pytest
 
 from harness import Cluster, binary, memory_mib, poll, run
 
 LIMIT_MIB = 512
+
+# The default `memory` is half of the limit. The anonymous memory of a node may exceed it by 15 %.
+PEAK_MIB_MAX = LIMIT_MIB / 2 * 1.15
 
 # Each workload runs for this long. The first three together store more data than fits into the memory of a node.
 SECONDS = 15
@@ -99,3 +105,46 @@ def test_three_nodes_serve_each_load(subtests, program):
             cluster.nodes[2].kill()
             time.sleep(3)
             load(cluster.nodes[:2], "failure", ["put", "--clients", "256"])
+
+
+def check_peak(cluster: Cluster, name: str, *jobs: Callable[[], object]) -> None:
+    """Run the jobs concurrently, and check the highest anonymous memory of the only node in the meantime."""
+    status = pathlib.Path(f"/proc/{cluster.nodes[0].process.pid}/status")
+    peak = 0
+    with concurrent.futures.ThreadPoolExecutor(len(jobs)) as pool:
+        running = [pool.submit(job) for job in jobs]
+        while concurrent.futures.wait(running, timeout=0.02).not_done:
+            found = re.search(r"RssAnon:\s+(\d+) kB", status.read_text(encoding="ascii"))
+            assert found, f"the node ended during the {name}:\n{cluster.nodes[0].log()}"
+            peak = max(peak, int(found[1]) // 1024)
+        for job in running:
+            job.result()
+    print(f"{name}: {peak} MiB")
+    assert peak <= PEAK_MIB_MAX, f"the {name} needed {peak} MiB"
+
+
+@pytest.mark.parametrize("engine", ["fjall", "sled"])
+@pytest.mark.parametrize(("keys", "value_bytes"), [(300_000, 64), (600, 1 << 20)], ids=["small", "large"])
+def test_copying_all_data_stays_within_the_setting(
+    program: pathlib.Path, tmp_path: pathlib.Path, engine: str, keys: int, value_bytes: int
+) -> None:
+    source, backup = tmp_path / "keys.jsonl", tmp_path / "backup"
+    with source.open("w", encoding="ascii") as file:
+        for number in range(keys):
+            print(
+                json.dumps({"key": f"{number % 8}/{number:08}", "value": os.urandom(value_bytes // 2).hex()}), file=file
+            )
+    settings = [f"storage.engine={engine}", "cluster.partitions=64"]
+    with Cluster(1, *settings, program=program) as cluster:
+
+        def export(prefix: str) -> Callable[[], object]:
+            return lambda: cluster.cli(
+                "export", "--force", "--prefix", prefix, tmp_path / f"export{prefix}", timeout=600
+            )
+
+        check_peak(cluster, "import", lambda: cluster.cli("import", source, timeout=600))
+        check_peak(cluster, "export", lambda: cluster.cli("export", tmp_path / "export", timeout=600))
+        check_peak(cluster, "scans", *(export(str(digit)) for digit in range(8)))
+        check_peak(cluster, "backup", lambda: cluster.ctl("backup", "create", "--no-key", backup))
+    with Cluster(1, *settings, program=program) as cluster:
+        check_peak(cluster, "restore", lambda: cluster.ctl("restore", "--no-key", backup))

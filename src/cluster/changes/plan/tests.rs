@@ -474,3 +474,23 @@ fn a_second_node_that_fails_before_it_votes_can_be_removed() {
     };
     assert_eq!(plan(&Change::Leave("b".into()), &inputs).obstacles, [""; 0]);
 }
+
+#[test]
+fn no_change_adds_replicas_that_a_node_has_no_memory_for() {
+    let state = cluster(&["a", "b", "c", "d"]);
+    let obstacles = |replicas_max, change| {
+        let mut reports = reports(&state, &[]);
+        reports.get_mut(&NodeId(2)).unwrap().replicas_max = replicas_max;
+        plan_with(&state, &reports, change).obstacles
+    };
+    let hint = "b has memory for 767 replicas, not for 768; set its memory to at least 360MiB, or add nodes";
+    assert_eq!(obstacles(767, "set partitions=1024"), [hint]);
+    // Each node has 12 replicas. An earlier release reports no limit.
+    for (change, needed) in [("set partitions=1024", 768), ("leave d", 16), ("set replicas=4", 16)] {
+        let counts = [needed - 1, needed, 0].map(|replicas_max| obstacles(replicas_max, change).len());
+        assert_eq!(counts, [1, 0, 0], "{change}");
+    }
+    for change in ["set replicas=1", "rebalance"] {
+        assert_eq!(obstacles(1, change), [""; 0], "{change}");
+    }
+}

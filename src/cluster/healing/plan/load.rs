@@ -60,6 +60,16 @@ impl Load {
         self.reserve_space(node, bytes);
     }
 
+    /// Counts a split that is about to start. Its new partition is not in the state yet.
+    pub(super) fn add_child(&mut self, node: NodeId, bytes: u64) {
+        self.add_split(node, bytes);
+        *self.held.entry(node).or_default() += 1;
+    }
+
+    pub(super) fn held_by(&self, node: NodeId) -> u64 {
+        self.held.get(&node).copied().unwrap_or(0)
+    }
+
     fn count(&mut self, node: NodeId, bytes: u64) {
         let (count, total) = self.moves.entry(node).or_default();
         *count += 1;
