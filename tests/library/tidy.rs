@@ -134,7 +134,7 @@ const HOMES: &[(&str, &[&str])] = &[
             "crates/raft/src/network/client.rs",
             "crates/raft/src/state/engine_rebuild/",
             "crates/state/src/kv/totals.rs",
-            "crates/state/src/kv/machine.rs",
+            "crates/state/src/kv/assignment.rs",
             "crates/state/src/meta/state.rs",
             "crates/protocol/src/write/effect.rs",
             "crates/tools/src/backup/",

@@ -52,7 +52,7 @@ fn single_node_cluster_is_described() {
 #[test]
 fn a_new_cluster_gets_the_newest_version() {
     let info = json(&ok(ctl(&Node::start(), &["cluster", "info", "-o", "json"])));
-    assert_eq!(info["cluster_version"], 2, "{info}");
+    assert_eq!(info["cluster_version"], rushkv::meta::supported_version(), "{info}");
 }
 
 #[test]

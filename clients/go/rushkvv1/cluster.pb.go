@@ -294,7 +294,9 @@ type IdentifyResponse struct {
 	// The address of each member, by its name.
 	Addresses map[string]string `protobuf:"bytes,5,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Whether the node has a cluster secret.
-	HasSecret     bool `protobuf:"varint,6,opt,name=has_secret,json=hasSecret,proto3" json:"has_secret,omitempty"`
+	HasSecret bool `protobuf:"varint,6,opt,name=has_secret,json=hasSecret,proto3" json:"has_secret,omitempty"`
+	// The ids of the clusters that this one was restored or recovered from. Only their clients may move to it.
+	Ancestors     []string `protobuf:"bytes,7,rep,name=ancestors,proto3" json:"ancestors,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -369,6 +371,13 @@ func (x *IdentifyResponse) GetHasSecret() bool {
 		return x.HasSecret
 	}
 	return false
+}
+
+func (x *IdentifyResponse) GetAncestors() []string {
+	if x != nil {
+		return x.Ancestors
+	}
+	return nil
 }
 
 type OverviewRequest struct {
@@ -1957,7 +1966,7 @@ var File_rushkv_v1_cluster_proto protoreflect.FileDescriptor
 const file_rushkv_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"\x17rushkv/v1/cluster.proto\x12\trushkv.v1\"\x11\n" +
-	"\x0fIdentifyRequest\"\x96\x02\n" +
+	"\x0fIdentifyRequest\"\xb4\x02\n" +
 	"\x10IdentifyResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x12\n" +
@@ -1966,7 +1975,8 @@ const file_rushkv_v1_cluster_proto_rawDesc = "" +
 	"\x05rules\x18\x04 \x03(\fR\x05rules\x12H\n" +
 	"\taddresses\x18\x05 \x03(\v2*.rushkv.v1.IdentifyResponse.AddressesEntryR\taddresses\x12\x1d\n" +
 	"\n" +
-	"has_secret\x18\x06 \x01(\bR\thasSecret\x1a<\n" +
+	"has_secret\x18\x06 \x01(\bR\thasSecret\x12\x1c\n" +
+	"\tancestors\x18\a \x03(\tR\tancestors\x1a<\n" +
 	"\x0eAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x11\n" +

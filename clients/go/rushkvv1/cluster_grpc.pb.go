@@ -48,8 +48,9 @@ type ClusterClient interface {
 	// Returns the routing table, and sends it again whenever its epoch increases. Without the rule monitor, users only
 	// receive the fields that they need to connect to the leaders of their keys.
 	WatchTopology(ctx context.Context, in *WatchTopologyRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Topology], error)
-	// Adds the node of a single-node cluster that has never accepted a write. Responds once the decision is durable. The
-	// node then joins in the background. If it is a member that is leaving, it stays. Repeating the call has no effect.
+	// Adds a node that has no cluster, or one of its own that has never accepted a write. Responds once the decision is
+	// durable. The node then joins in the background. If it is a member that is leaving, it stays. Repeating the call has
+	// no effect.
 	Join(ctx context.Context, in *JoinRequest, opts ...grpc.CallOption) (*JoinResponse, error)
 	// Moves all replicas away from a node and then removes the node from the cluster. Responds once the decision is
 	// durable. The rest happens in the background. Repeating the call has no effect. Like Join, this plans the change and
@@ -162,8 +163,9 @@ type ClusterServer interface {
 	// Returns the routing table, and sends it again whenever its epoch increases. Without the rule monitor, users only
 	// receive the fields that they need to connect to the leaders of their keys.
 	WatchTopology(*WatchTopologyRequest, grpc.ServerStreamingServer[Topology]) error
-	// Adds the node of a single-node cluster that has never accepted a write. Responds once the decision is durable. The
-	// node then joins in the background. If it is a member that is leaving, it stays. Repeating the call has no effect.
+	// Adds a node that has no cluster, or one of its own that has never accepted a write. Responds once the decision is
+	// durable. The node then joins in the background. If it is a member that is leaving, it stays. Repeating the call has
+	// no effect.
 	Join(context.Context, *JoinRequest) (*JoinResponse, error)
 	// Moves all replicas away from a node and then removes the node from the cluster. Responds once the decision is
 	// durable. The rest happens in the background. Repeating the call has no effect. Like Join, this plans the change and

@@ -194,6 +194,95 @@ func (MoveControl) EnumDescriptor() ([]byte, []int) {
 	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{2}
 }
 
+type InitRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InitRequest) Reset() {
+	*x = InitRequest{}
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InitRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InitRequest) ProtoMessage() {}
+
+func (x *InitRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InitRequest.ProtoReflect.Descriptor instead.
+func (*InitRequest) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{0}
+}
+
+type InitResponse struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// False if the node was a member before the call, or has joined a cluster during it.
+	Changed       bool `protobuf:"varint,2,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InitResponse) Reset() {
+	*x = InitResponse{}
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InitResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InitResponse) ProtoMessage() {}
+
+func (x *InitResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InitResponse.ProtoReflect.Descriptor instead.
+func (*InitResponse) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *InitResponse) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
+}
+
+func (x *InitResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
 type CheckConsistencyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The partitions to compare. If empty, all partitions are compared.
@@ -204,7 +293,7 @@ type CheckConsistencyRequest struct {
 
 func (x *CheckConsistencyRequest) Reset() {
 	*x = CheckConsistencyRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[0]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -216,7 +305,7 @@ func (x *CheckConsistencyRequest) String() string {
 func (*CheckConsistencyRequest) ProtoMessage() {}
 
 func (x *CheckConsistencyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[0]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -229,7 +318,7 @@ func (x *CheckConsistencyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckConsistencyRequest.ProtoReflect.Descriptor instead.
 func (*CheckConsistencyRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{0}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *CheckConsistencyRequest) GetPartitions() []uint32 {
@@ -248,7 +337,7 @@ type CheckConsistencyResponse struct {
 
 func (x *CheckConsistencyResponse) Reset() {
 	*x = CheckConsistencyResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[1]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -260,7 +349,7 @@ func (x *CheckConsistencyResponse) String() string {
 func (*CheckConsistencyResponse) ProtoMessage() {}
 
 func (x *CheckConsistencyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[1]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -273,7 +362,7 @@ func (x *CheckConsistencyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckConsistencyResponse.ProtoReflect.Descriptor instead.
 func (*CheckConsistencyResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{1}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *CheckConsistencyResponse) GetComparisons() []*Comparison {
@@ -299,7 +388,7 @@ type Comparison struct {
 
 func (x *Comparison) Reset() {
 	*x = Comparison{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[2]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -311,7 +400,7 @@ func (x *Comparison) String() string {
 func (*Comparison) ProtoMessage() {}
 
 func (x *Comparison) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[2]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -324,7 +413,7 @@ func (x *Comparison) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Comparison.ProtoReflect.Descriptor instead.
 func (*Comparison) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{2}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Comparison) GetPartition() uint32 {
@@ -378,7 +467,7 @@ type ReplicaHash struct {
 
 func (x *ReplicaHash) Reset() {
 	*x = ReplicaHash{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[3]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -390,7 +479,7 @@ func (x *ReplicaHash) String() string {
 func (*ReplicaHash) ProtoMessage() {}
 
 func (x *ReplicaHash) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[3]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -403,7 +492,7 @@ func (x *ReplicaHash) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaHash.ProtoReflect.Descriptor instead.
 func (*ReplicaHash) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{3}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ReplicaHash) GetReplica() uint64 {
@@ -451,7 +540,7 @@ type CompactRequest struct {
 
 func (x *CompactRequest) Reset() {
 	*x = CompactRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[4]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -463,7 +552,7 @@ func (x *CompactRequest) String() string {
 func (*CompactRequest) ProtoMessage() {}
 
 func (x *CompactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[4]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -476,7 +565,7 @@ func (x *CompactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactRequest.ProtoReflect.Descriptor instead.
 func (*CompactRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{4}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *CompactRequest) GetNode() string {
@@ -494,7 +583,7 @@ type CompactResponse struct {
 
 func (x *CompactResponse) Reset() {
 	*x = CompactResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[5]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -506,7 +595,7 @@ func (x *CompactResponse) String() string {
 func (*CompactResponse) ProtoMessage() {}
 
 func (x *CompactResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[5]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -519,7 +608,7 @@ func (x *CompactResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactResponse.ProtoReflect.Descriptor instead.
 func (*CompactResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{5}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{7}
 }
 
 type DrainRequest struct {
@@ -534,7 +623,7 @@ type DrainRequest struct {
 
 func (x *DrainRequest) Reset() {
 	*x = DrainRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[6]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -546,7 +635,7 @@ func (x *DrainRequest) String() string {
 func (*DrainRequest) ProtoMessage() {}
 
 func (x *DrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[6]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -559,7 +648,7 @@ func (x *DrainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainRequest.ProtoReflect.Descriptor instead.
 func (*DrainRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{6}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DrainRequest) GetNode() string {
@@ -584,7 +673,7 @@ type DrainResponse struct {
 
 func (x *DrainResponse) Reset() {
 	*x = DrainResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[7]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -596,7 +685,7 @@ func (x *DrainResponse) String() string {
 func (*DrainResponse) ProtoMessage() {}
 
 func (x *DrainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[7]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -609,7 +698,7 @@ func (x *DrainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainResponse.ProtoReflect.Descriptor instead.
 func (*DrainResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{7}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{9}
 }
 
 type UnfenceRequest struct {
@@ -622,7 +711,7 @@ type UnfenceRequest struct {
 
 func (x *UnfenceRequest) Reset() {
 	*x = UnfenceRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[8]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -634,7 +723,7 @@ func (x *UnfenceRequest) String() string {
 func (*UnfenceRequest) ProtoMessage() {}
 
 func (x *UnfenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[8]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -647,7 +736,7 @@ func (x *UnfenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnfenceRequest.ProtoReflect.Descriptor instead.
 func (*UnfenceRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{8}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *UnfenceRequest) GetNode() string {
@@ -667,7 +756,7 @@ type UnfenceResponse struct {
 
 func (x *UnfenceResponse) Reset() {
 	*x = UnfenceResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[9]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -679,7 +768,7 @@ func (x *UnfenceResponse) String() string {
 func (*UnfenceResponse) ProtoMessage() {}
 
 func (x *UnfenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[9]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -692,7 +781,7 @@ func (x *UnfenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnfenceResponse.ProtoReflect.Descriptor instead.
 func (*UnfenceResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{9}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *UnfenceResponse) GetChanged() bool {
@@ -713,7 +802,7 @@ type AcceptLossRequest struct {
 
 func (x *AcceptLossRequest) Reset() {
 	*x = AcceptLossRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[10]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -725,7 +814,7 @@ func (x *AcceptLossRequest) String() string {
 func (*AcceptLossRequest) ProtoMessage() {}
 
 func (x *AcceptLossRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[10]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -738,7 +827,7 @@ func (x *AcceptLossRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptLossRequest.ProtoReflect.Descriptor instead.
 func (*AcceptLossRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{10}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *AcceptLossRequest) GetLostNodes() []string {
@@ -758,7 +847,7 @@ type AcceptLossResponse struct {
 
 func (x *AcceptLossResponse) Reset() {
 	*x = AcceptLossResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[11]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -770,7 +859,7 @@ func (x *AcceptLossResponse) String() string {
 func (*AcceptLossResponse) ProtoMessage() {}
 
 func (x *AcceptLossResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[11]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -783,7 +872,7 @@ func (x *AcceptLossResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptLossResponse.ProtoReflect.Descriptor instead.
 func (*AcceptLossResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{11}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *AcceptLossResponse) GetNodes() []string {
@@ -803,7 +892,7 @@ type RejoinRequest struct {
 
 func (x *RejoinRequest) Reset() {
 	*x = RejoinRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[12]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -815,7 +904,7 @@ func (x *RejoinRequest) String() string {
 func (*RejoinRequest) ProtoMessage() {}
 
 func (x *RejoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[12]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -828,7 +917,7 @@ func (x *RejoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RejoinRequest.ProtoReflect.Descriptor instead.
 func (*RejoinRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{12}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RejoinRequest) GetNode() string {
@@ -850,7 +939,7 @@ type RejoinResponse struct {
 
 func (x *RejoinResponse) Reset() {
 	*x = RejoinResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[13]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -862,7 +951,7 @@ func (x *RejoinResponse) String() string {
 func (*RejoinResponse) ProtoMessage() {}
 
 func (x *RejoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[13]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -875,7 +964,7 @@ func (x *RejoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RejoinResponse.ProtoReflect.Descriptor instead.
 func (*RejoinResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{13}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RejoinResponse) GetNode() string {
@@ -903,7 +992,7 @@ type PlanChangeRequest struct {
 
 func (x *PlanChangeRequest) Reset() {
 	*x = PlanChangeRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[14]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -915,7 +1004,7 @@ func (x *PlanChangeRequest) String() string {
 func (*PlanChangeRequest) ProtoMessage() {}
 
 func (x *PlanChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[14]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -928,7 +1017,7 @@ func (x *PlanChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanChangeRequest.ProtoReflect.Descriptor instead.
 func (*PlanChangeRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{14}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PlanChangeRequest) GetChange() string {
@@ -966,7 +1055,7 @@ type Plan struct {
 
 func (x *Plan) Reset() {
 	*x = Plan{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[15]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -978,7 +1067,7 @@ func (x *Plan) String() string {
 func (*Plan) ProtoMessage() {}
 
 func (x *Plan) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[15]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -991,7 +1080,7 @@ func (x *Plan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Plan.ProtoReflect.Descriptor instead.
 func (*Plan) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{15}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Plan) GetId() string {
@@ -1080,7 +1169,7 @@ type ApplyPlanRequest struct {
 
 func (x *ApplyPlanRequest) Reset() {
 	*x = ApplyPlanRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[16]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1092,7 +1181,7 @@ func (x *ApplyPlanRequest) String() string {
 func (*ApplyPlanRequest) ProtoMessage() {}
 
 func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[16]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1105,7 +1194,7 @@ func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPlanRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{16}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ApplyPlanRequest) GetId() string {
@@ -1127,7 +1216,7 @@ type ApplyPlanResponse struct {
 
 func (x *ApplyPlanResponse) Reset() {
 	*x = ApplyPlanResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[17]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1139,7 +1228,7 @@ func (x *ApplyPlanResponse) String() string {
 func (*ApplyPlanResponse) ProtoMessage() {}
 
 func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[17]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1152,7 +1241,7 @@ func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPlanResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{17}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ApplyPlanResponse) GetNode() string {
@@ -1192,7 +1281,7 @@ type Move struct {
 
 func (x *Move) Reset() {
 	*x = Move{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[18]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1204,7 +1293,7 @@ func (x *Move) String() string {
 func (*Move) ProtoMessage() {}
 
 func (x *Move) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[18]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1217,7 +1306,7 @@ func (x *Move) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Move.ProtoReflect.Descriptor instead.
 func (*Move) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{18}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Move) GetPartition() uint32 {
@@ -1291,7 +1380,7 @@ type ListMovesRequest struct {
 
 func (x *ListMovesRequest) Reset() {
 	*x = ListMovesRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[19]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1303,7 +1392,7 @@ func (x *ListMovesRequest) String() string {
 func (*ListMovesRequest) ProtoMessage() {}
 
 func (x *ListMovesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[19]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1316,7 +1405,7 @@ func (x *ListMovesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMovesRequest.ProtoReflect.Descriptor instead.
 func (*ListMovesRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{19}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{21}
 }
 
 type ListMovesResponse struct {
@@ -1331,7 +1420,7 @@ type ListMovesResponse struct {
 
 func (x *ListMovesResponse) Reset() {
 	*x = ListMovesResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[20]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1343,7 +1432,7 @@ func (x *ListMovesResponse) String() string {
 func (*ListMovesResponse) ProtoMessage() {}
 
 func (x *ListMovesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[20]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1356,7 +1445,7 @@ func (x *ListMovesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMovesResponse.ProtoReflect.Descriptor instead.
 func (*ListMovesResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{20}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListMovesResponse) GetMoves() []*Move {
@@ -1393,7 +1482,7 @@ type ControlMovesRequest struct {
 
 func (x *ControlMovesRequest) Reset() {
 	*x = ControlMovesRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[21]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1405,7 +1494,7 @@ func (x *ControlMovesRequest) String() string {
 func (*ControlMovesRequest) ProtoMessage() {}
 
 func (x *ControlMovesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[21]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1418,7 +1507,7 @@ func (x *ControlMovesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ControlMovesRequest.ProtoReflect.Descriptor instead.
 func (*ControlMovesRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{21}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ControlMovesRequest) GetControl() MoveControl {
@@ -1450,7 +1539,7 @@ type ControlMovesResponse struct {
 
 func (x *ControlMovesResponse) Reset() {
 	*x = ControlMovesResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[22]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1462,7 +1551,7 @@ func (x *ControlMovesResponse) String() string {
 func (*ControlMovesResponse) ProtoMessage() {}
 
 func (x *ControlMovesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[22]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1475,7 +1564,7 @@ func (x *ControlMovesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ControlMovesResponse.ProtoReflect.Descriptor instead.
 func (*ControlMovesResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{22}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{24}
 }
 
 type ScrubRequest struct {
@@ -1486,7 +1575,7 @@ type ScrubRequest struct {
 
 func (x *ScrubRequest) Reset() {
 	*x = ScrubRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[23]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1498,7 +1587,7 @@ func (x *ScrubRequest) String() string {
 func (*ScrubRequest) ProtoMessage() {}
 
 func (x *ScrubRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[23]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1511,7 +1600,7 @@ func (x *ScrubRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubRequest.ProtoReflect.Descriptor instead.
 func (*ScrubRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{23}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{25}
 }
 
 type ScrubResponse struct {
@@ -1525,7 +1614,7 @@ type ScrubResponse struct {
 
 func (x *ScrubResponse) Reset() {
 	*x = ScrubResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[24]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1537,7 +1626,7 @@ func (x *ScrubResponse) String() string {
 func (*ScrubResponse) ProtoMessage() {}
 
 func (x *ScrubResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[24]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1550,7 +1639,7 @@ func (x *ScrubResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubResponse.ProtoReflect.Descriptor instead.
 func (*ScrubResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{24}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ScrubResponse) GetNodeCount() uint32 {
@@ -1571,7 +1660,12 @@ var File_rushkv_v1_maintenance_proto protoreflect.FileDescriptor
 
 const file_rushkv_v1_maintenance_proto_rawDesc = "" +
 	"\n" +
-	"\x1brushkv/v1/maintenance.proto\x12\trushkv.v1\"9\n" +
+	"\x1brushkv/v1/maintenance.proto\x12\trushkv.v1\"\r\n" +
+	"\vInitRequest\"G\n" +
+	"\fInitResponse\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +
+	"\achanged\x18\x02 \x01(\bR\achanged\"9\n" +
 	"\x17CheckConsistencyRequest\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x03(\rR\n" +
@@ -1679,8 +1773,9 @@ const file_rushkv_v1_maintenance_proto_rawDesc = "" +
 	"\x12MOVE_CONTROL_PAUSE\x10\x01\x12\x17\n" +
 	"\x13MOVE_CONTROL_RESUME\x10\x02\x12\x17\n" +
 	"\x13MOVE_CONTROL_CANCEL\x10\x03\x12\x1d\n" +
-	"\x19MOVE_CONTROL_FINISH_SPLIT\x10\x042\x8e\x06\n" +
-	"\vMaintenance\x12[\n" +
+	"\x19MOVE_CONTROL_FINISH_SPLIT\x10\x042\xc7\x06\n" +
+	"\vMaintenance\x127\n" +
+	"\x04Init\x12\x16.rushkv.v1.InitRequest\x1a\x17.rushkv.v1.InitResponse\x12[\n" +
 	"\x10CheckConsistency\x12\".rushkv.v1.CheckConsistencyRequest\x1a#.rushkv.v1.CheckConsistencyResponse\x12:\n" +
 	"\x05Scrub\x12\x17.rushkv.v1.ScrubRequest\x1a\x18.rushkv.v1.ScrubResponse\x12@\n" +
 	"\aCompact\x12\x19.rushkv.v1.CompactRequest\x1a\x1a.rushkv.v1.CompactResponse\x12:\n" +
@@ -1709,69 +1804,73 @@ func file_rushkv_v1_maintenance_proto_rawDescGZIP() []byte {
 }
 
 var file_rushkv_v1_maintenance_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_rushkv_v1_maintenance_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_rushkv_v1_maintenance_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_rushkv_v1_maintenance_proto_goTypes = []any{
 	(Agreement)(0),                   // 0: rushkv.v1.Agreement
 	(MoveState)(0),                   // 1: rushkv.v1.MoveState
 	(MoveControl)(0),                 // 2: rushkv.v1.MoveControl
-	(*CheckConsistencyRequest)(nil),  // 3: rushkv.v1.CheckConsistencyRequest
-	(*CheckConsistencyResponse)(nil), // 4: rushkv.v1.CheckConsistencyResponse
-	(*Comparison)(nil),               // 5: rushkv.v1.Comparison
-	(*ReplicaHash)(nil),              // 6: rushkv.v1.ReplicaHash
-	(*CompactRequest)(nil),           // 7: rushkv.v1.CompactRequest
-	(*CompactResponse)(nil),          // 8: rushkv.v1.CompactResponse
-	(*DrainRequest)(nil),             // 9: rushkv.v1.DrainRequest
-	(*DrainResponse)(nil),            // 10: rushkv.v1.DrainResponse
-	(*UnfenceRequest)(nil),           // 11: rushkv.v1.UnfenceRequest
-	(*UnfenceResponse)(nil),          // 12: rushkv.v1.UnfenceResponse
-	(*AcceptLossRequest)(nil),        // 13: rushkv.v1.AcceptLossRequest
-	(*AcceptLossResponse)(nil),       // 14: rushkv.v1.AcceptLossResponse
-	(*RejoinRequest)(nil),            // 15: rushkv.v1.RejoinRequest
-	(*RejoinResponse)(nil),           // 16: rushkv.v1.RejoinResponse
-	(*PlanChangeRequest)(nil),        // 17: rushkv.v1.PlanChangeRequest
-	(*Plan)(nil),                     // 18: rushkv.v1.Plan
-	(*ApplyPlanRequest)(nil),         // 19: rushkv.v1.ApplyPlanRequest
-	(*ApplyPlanResponse)(nil),        // 20: rushkv.v1.ApplyPlanResponse
-	(*Move)(nil),                     // 21: rushkv.v1.Move
-	(*ListMovesRequest)(nil),         // 22: rushkv.v1.ListMovesRequest
-	(*ListMovesResponse)(nil),        // 23: rushkv.v1.ListMovesResponse
-	(*ControlMovesRequest)(nil),      // 24: rushkv.v1.ControlMovesRequest
-	(*ControlMovesResponse)(nil),     // 25: rushkv.v1.ControlMovesResponse
-	(*ScrubRequest)(nil),             // 26: rushkv.v1.ScrubRequest
-	(*ScrubResponse)(nil),            // 27: rushkv.v1.ScrubResponse
+	(*InitRequest)(nil),              // 3: rushkv.v1.InitRequest
+	(*InitResponse)(nil),             // 4: rushkv.v1.InitResponse
+	(*CheckConsistencyRequest)(nil),  // 5: rushkv.v1.CheckConsistencyRequest
+	(*CheckConsistencyResponse)(nil), // 6: rushkv.v1.CheckConsistencyResponse
+	(*Comparison)(nil),               // 7: rushkv.v1.Comparison
+	(*ReplicaHash)(nil),              // 8: rushkv.v1.ReplicaHash
+	(*CompactRequest)(nil),           // 9: rushkv.v1.CompactRequest
+	(*CompactResponse)(nil),          // 10: rushkv.v1.CompactResponse
+	(*DrainRequest)(nil),             // 11: rushkv.v1.DrainRequest
+	(*DrainResponse)(nil),            // 12: rushkv.v1.DrainResponse
+	(*UnfenceRequest)(nil),           // 13: rushkv.v1.UnfenceRequest
+	(*UnfenceResponse)(nil),          // 14: rushkv.v1.UnfenceResponse
+	(*AcceptLossRequest)(nil),        // 15: rushkv.v1.AcceptLossRequest
+	(*AcceptLossResponse)(nil),       // 16: rushkv.v1.AcceptLossResponse
+	(*RejoinRequest)(nil),            // 17: rushkv.v1.RejoinRequest
+	(*RejoinResponse)(nil),           // 18: rushkv.v1.RejoinResponse
+	(*PlanChangeRequest)(nil),        // 19: rushkv.v1.PlanChangeRequest
+	(*Plan)(nil),                     // 20: rushkv.v1.Plan
+	(*ApplyPlanRequest)(nil),         // 21: rushkv.v1.ApplyPlanRequest
+	(*ApplyPlanResponse)(nil),        // 22: rushkv.v1.ApplyPlanResponse
+	(*Move)(nil),                     // 23: rushkv.v1.Move
+	(*ListMovesRequest)(nil),         // 24: rushkv.v1.ListMovesRequest
+	(*ListMovesResponse)(nil),        // 25: rushkv.v1.ListMovesResponse
+	(*ControlMovesRequest)(nil),      // 26: rushkv.v1.ControlMovesRequest
+	(*ControlMovesResponse)(nil),     // 27: rushkv.v1.ControlMovesResponse
+	(*ScrubRequest)(nil),             // 28: rushkv.v1.ScrubRequest
+	(*ScrubResponse)(nil),            // 29: rushkv.v1.ScrubResponse
 }
 var file_rushkv_v1_maintenance_proto_depIdxs = []int32{
-	5,  // 0: rushkv.v1.CheckConsistencyResponse.comparisons:type_name -> rushkv.v1.Comparison
+	7,  // 0: rushkv.v1.CheckConsistencyResponse.comparisons:type_name -> rushkv.v1.Comparison
 	0,  // 1: rushkv.v1.Comparison.agreement:type_name -> rushkv.v1.Agreement
-	6,  // 2: rushkv.v1.Comparison.replicas:type_name -> rushkv.v1.ReplicaHash
-	21, // 3: rushkv.v1.Plan.moves:type_name -> rushkv.v1.Move
+	8,  // 2: rushkv.v1.Comparison.replicas:type_name -> rushkv.v1.ReplicaHash
+	23, // 3: rushkv.v1.Plan.moves:type_name -> rushkv.v1.Move
 	1,  // 4: rushkv.v1.Move.state:type_name -> rushkv.v1.MoveState
-	21, // 5: rushkv.v1.ListMovesResponse.moves:type_name -> rushkv.v1.Move
+	23, // 5: rushkv.v1.ListMovesResponse.moves:type_name -> rushkv.v1.Move
 	2,  // 6: rushkv.v1.ControlMovesRequest.control:type_name -> rushkv.v1.MoveControl
-	3,  // 7: rushkv.v1.Maintenance.CheckConsistency:input_type -> rushkv.v1.CheckConsistencyRequest
-	26, // 8: rushkv.v1.Maintenance.Scrub:input_type -> rushkv.v1.ScrubRequest
-	7,  // 9: rushkv.v1.Maintenance.Compact:input_type -> rushkv.v1.CompactRequest
-	9,  // 10: rushkv.v1.Maintenance.Drain:input_type -> rushkv.v1.DrainRequest
-	11, // 11: rushkv.v1.Maintenance.Unfence:input_type -> rushkv.v1.UnfenceRequest
-	13, // 12: rushkv.v1.Maintenance.AcceptLoss:input_type -> rushkv.v1.AcceptLossRequest
-	15, // 13: rushkv.v1.Maintenance.Rejoin:input_type -> rushkv.v1.RejoinRequest
-	17, // 14: rushkv.v1.Maintenance.PlanChange:input_type -> rushkv.v1.PlanChangeRequest
-	19, // 15: rushkv.v1.Maintenance.ApplyPlan:input_type -> rushkv.v1.ApplyPlanRequest
-	22, // 16: rushkv.v1.Maintenance.ListMoves:input_type -> rushkv.v1.ListMovesRequest
-	24, // 17: rushkv.v1.Maintenance.ControlMoves:input_type -> rushkv.v1.ControlMovesRequest
-	4,  // 18: rushkv.v1.Maintenance.CheckConsistency:output_type -> rushkv.v1.CheckConsistencyResponse
-	27, // 19: rushkv.v1.Maintenance.Scrub:output_type -> rushkv.v1.ScrubResponse
-	8,  // 20: rushkv.v1.Maintenance.Compact:output_type -> rushkv.v1.CompactResponse
-	10, // 21: rushkv.v1.Maintenance.Drain:output_type -> rushkv.v1.DrainResponse
-	12, // 22: rushkv.v1.Maintenance.Unfence:output_type -> rushkv.v1.UnfenceResponse
-	14, // 23: rushkv.v1.Maintenance.AcceptLoss:output_type -> rushkv.v1.AcceptLossResponse
-	16, // 24: rushkv.v1.Maintenance.Rejoin:output_type -> rushkv.v1.RejoinResponse
-	18, // 25: rushkv.v1.Maintenance.PlanChange:output_type -> rushkv.v1.Plan
-	20, // 26: rushkv.v1.Maintenance.ApplyPlan:output_type -> rushkv.v1.ApplyPlanResponse
-	23, // 27: rushkv.v1.Maintenance.ListMoves:output_type -> rushkv.v1.ListMovesResponse
-	25, // 28: rushkv.v1.Maintenance.ControlMoves:output_type -> rushkv.v1.ControlMovesResponse
-	18, // [18:29] is the sub-list for method output_type
-	7,  // [7:18] is the sub-list for method input_type
+	3,  // 7: rushkv.v1.Maintenance.Init:input_type -> rushkv.v1.InitRequest
+	5,  // 8: rushkv.v1.Maintenance.CheckConsistency:input_type -> rushkv.v1.CheckConsistencyRequest
+	28, // 9: rushkv.v1.Maintenance.Scrub:input_type -> rushkv.v1.ScrubRequest
+	9,  // 10: rushkv.v1.Maintenance.Compact:input_type -> rushkv.v1.CompactRequest
+	11, // 11: rushkv.v1.Maintenance.Drain:input_type -> rushkv.v1.DrainRequest
+	13, // 12: rushkv.v1.Maintenance.Unfence:input_type -> rushkv.v1.UnfenceRequest
+	15, // 13: rushkv.v1.Maintenance.AcceptLoss:input_type -> rushkv.v1.AcceptLossRequest
+	17, // 14: rushkv.v1.Maintenance.Rejoin:input_type -> rushkv.v1.RejoinRequest
+	19, // 15: rushkv.v1.Maintenance.PlanChange:input_type -> rushkv.v1.PlanChangeRequest
+	21, // 16: rushkv.v1.Maintenance.ApplyPlan:input_type -> rushkv.v1.ApplyPlanRequest
+	24, // 17: rushkv.v1.Maintenance.ListMoves:input_type -> rushkv.v1.ListMovesRequest
+	26, // 18: rushkv.v1.Maintenance.ControlMoves:input_type -> rushkv.v1.ControlMovesRequest
+	4,  // 19: rushkv.v1.Maintenance.Init:output_type -> rushkv.v1.InitResponse
+	6,  // 20: rushkv.v1.Maintenance.CheckConsistency:output_type -> rushkv.v1.CheckConsistencyResponse
+	29, // 21: rushkv.v1.Maintenance.Scrub:output_type -> rushkv.v1.ScrubResponse
+	10, // 22: rushkv.v1.Maintenance.Compact:output_type -> rushkv.v1.CompactResponse
+	12, // 23: rushkv.v1.Maintenance.Drain:output_type -> rushkv.v1.DrainResponse
+	14, // 24: rushkv.v1.Maintenance.Unfence:output_type -> rushkv.v1.UnfenceResponse
+	16, // 25: rushkv.v1.Maintenance.AcceptLoss:output_type -> rushkv.v1.AcceptLossResponse
+	18, // 26: rushkv.v1.Maintenance.Rejoin:output_type -> rushkv.v1.RejoinResponse
+	20, // 27: rushkv.v1.Maintenance.PlanChange:output_type -> rushkv.v1.Plan
+	22, // 28: rushkv.v1.Maintenance.ApplyPlan:output_type -> rushkv.v1.ApplyPlanResponse
+	25, // 29: rushkv.v1.Maintenance.ListMoves:output_type -> rushkv.v1.ListMovesResponse
+	27, // 30: rushkv.v1.Maintenance.ControlMoves:output_type -> rushkv.v1.ControlMovesResponse
+	19, // [19:31] is the sub-list for method output_type
+	7,  // [7:19] is the sub-list for method input_type
 	7,  // [7:7] is the sub-list for extension type_name
 	7,  // [7:7] is the sub-list for extension extendee
 	0,  // [0:7] is the sub-list for field type_name
@@ -1782,14 +1881,14 @@ func file_rushkv_v1_maintenance_proto_init() {
 	if File_rushkv_v1_maintenance_proto != nil {
 		return
 	}
-	file_rushkv_v1_maintenance_proto_msgTypes[21].OneofWrappers = []any{}
+	file_rushkv_v1_maintenance_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_rushkv_v1_maintenance_proto_rawDesc), len(file_rushkv_v1_maintenance_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   25,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

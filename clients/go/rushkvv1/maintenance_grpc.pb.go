@@ -21,6 +21,7 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
+	Maintenance_Init_FullMethodName             = "/rushkv.v1.Maintenance/Init"
 	Maintenance_CheckConsistency_FullMethodName = "/rushkv.v1.Maintenance/CheckConsistency"
 	Maintenance_Scrub_FullMethodName            = "/rushkv.v1.Maintenance/Scrub"
 	Maintenance_Compact_FullMethodName          = "/rushkv.v1.Maintenance/Compact"
@@ -38,6 +39,9 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type MaintenanceClient interface {
+	// Creates a cluster of the called node and its peers, which must all run and be empty. Responds once it exists. If they
+	// are not ready before the deadline, it fails with CLUSTER_REFUSED. On a member of a cluster, it has no effect.
+	Init(ctx context.Context, in *InitRequest, opts ...grpc.CallOption) (*InitResponse, error)
 	// Compares the replicas of partitions, each at a single log index. A replica that differs from the majority is
 	// replaced, just as it is after an automatic check.
 	CheckConsistency(ctx context.Context, in *CheckConsistencyRequest, opts ...grpc.CallOption) (*CheckConsistencyResponse, error)
@@ -75,6 +79,16 @@ type maintenanceClient struct {
 
 func NewMaintenanceClient(cc grpc.ClientConnInterface) MaintenanceClient {
 	return &maintenanceClient{cc}
+}
+
+func (c *maintenanceClient) Init(ctx context.Context, in *InitRequest, opts ...grpc.CallOption) (*InitResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(InitResponse)
+	err := c.cc.Invoke(ctx, Maintenance_Init_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
 }
 
 func (c *maintenanceClient) CheckConsistency(ctx context.Context, in *CheckConsistencyRequest, opts ...grpc.CallOption) (*CheckConsistencyResponse, error) {
@@ -191,6 +205,9 @@ func (c *maintenanceClient) ControlMoves(ctx context.Context, in *ControlMovesRe
 // All implementations must embed UnimplementedMaintenanceServer
 // for forward compatibility.
 type MaintenanceServer interface {
+	// Creates a cluster of the called node and its peers, which must all run and be empty. Responds once it exists. If they
+	// are not ready before the deadline, it fails with CLUSTER_REFUSED. On a member of a cluster, it has no effect.
+	Init(context.Context, *InitRequest) (*InitResponse, error)
 	// Compares the replicas of partitions, each at a single log index. A replica that differs from the majority is
 	// replaced, just as it is after an automatic check.
 	CheckConsistency(context.Context, *CheckConsistencyRequest) (*CheckConsistencyResponse, error)
@@ -230,6 +247,9 @@ type MaintenanceServer interface {
 // pointer dereference when methods are called.
 type UnimplementedMaintenanceServer struct{}
 
+func (UnimplementedMaintenanceServer) Init(context.Context, *InitRequest) (*InitResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Init not implemented")
+}
 func (UnimplementedMaintenanceServer) CheckConsistency(context.Context, *CheckConsistencyRequest) (*CheckConsistencyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CheckConsistency not implemented")
 }
@@ -282,6 +302,24 @@ func RegisterMaintenanceServer(s grpc.ServiceRegistrar, srv MaintenanceServer) {
 		t.testEmbeddedByValue()
 	}
 	s.RegisterService(&Maintenance_ServiceDesc, srv)
+}
+
+func _Maintenance_Init_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(InitRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MaintenanceServer).Init(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Maintenance_Init_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MaintenanceServer).Init(ctx, req.(*InitRequest))
+	}
+	return interceptor(ctx, in, info, handler)
 }
 
 func _Maintenance_CheckConsistency_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
@@ -489,6 +527,10 @@ var Maintenance_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "rushkv.v1.Maintenance",
 	HandlerType: (*MaintenanceServer)(nil),
 	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "Init",
+			Handler:    _Maintenance_Init_Handler,
+		},
 		{
 			MethodName: "CheckConsistency",
 			Handler:    _Maintenance_CheckConsistency_Handler,

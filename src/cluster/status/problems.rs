@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::ClusterStatus;
@@ -292,7 +293,11 @@ impl ClusterStatus {
         }
         let Some(local_member) = self.view.local_member() else {
             let message = format!("no cluster yet: waiting for {}", self.view.waiting_for.borrow().as_str());
-            problems.push(Problem::new(kinds::NO_CLUSTER, message));
+            let awaits_init = self.view.awaits_init.load(Ordering::Relaxed);
+            problems.push(Problem::new(
+                if awaits_init { kinds::NODE_AWAITS_INIT } else { kinds::NO_CLUSTER },
+                message,
+            ));
             return problems;
         };
         if self.view.cluster().is_none() {

@@ -91,6 +91,13 @@ pub const NO_CLUSTER: Kind = Kind {
     fix: "start the nodes that it waits for, or correct its setting peers",
 };
 
+pub const NODE_AWAITS_INIT: Kind = Kind {
+    reason: "NODE_AWAITS_INIT",
+    severity: Severity::Warning,
+    title: "{nodes} is empty, and waits for an operator",
+    fix: "mount its disk, run rushkvctl cluster join on a member, or create a new cluster with rushkvctl cluster init",
+};
+
 pub const PEER_IN_OTHER_CLUSTER: Kind = Kind {
     reason: "PEER_IN_OTHER_CLUSTER",
     severity: Severity::Warning,

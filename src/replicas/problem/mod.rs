@@ -72,6 +72,8 @@ impl Problem {
     /// low.
     pub fn blocks_startup(&self) -> bool {
         let fixed_while_serving = [
+            // Otherwise, `systemctl start` would not return, and a script would never get to `cluster init`.
+            kinds::NODE_AWAITS_INIT,
             kinds::NODE_FENCED,
             kinds::NODE_OUTDATED,
             kinds::GROUP0_CONTRADICTED,

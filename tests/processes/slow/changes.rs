@@ -11,7 +11,10 @@ const HEALTH: &[&str] = &["cluster", "health"];
 #[tokio::test(flavor = "multi_thread")]
 async fn only_one_of_two_simultaneous_leaves_needs_no_confirmation() {
     let cluster = Cluster::start(4, "fjall").await;
-    assert_eq!(info(cluster.nodes[0].channel()).await.unwrap().cluster_version, rushkv::meta::FIRST_VERSION);
+    assert_eq!(
+        info(cluster.nodes[0].channel()).await.unwrap().cluster_version,
+        rushkv::meta::supported_version()
+    );
     ctl_until(&cluster.nodes[0], HEALTH, |_| true).await;
     let results = std::thread::scope(|scope| {
         let leave = |at: usize, name| {

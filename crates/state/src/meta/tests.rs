@@ -483,15 +483,16 @@ fn the_cluster_version_is_never_lowered() {
     let mut state = new_cluster(&["a"]);
     assert_eq!(state.version, FIRST_VERSION);
     let raise = |state: &State, version| Command::SetVersion { version, epoch: state.epoch };
-    let asked_before = raise(&state, 4);
-    let command = raise(&state, 3);
+    let next = supported_version() + 1;
+    let asked_before = raise(&state, next + 1);
+    let command = raise(&state, next);
     apply(&mut state, command).unwrap();
     assert_rejected(&mut state, asked_before, "check the versions of its members again");
     let command = raise(&state, 2);
     apply(&mut state, command).unwrap();
-    assert_eq!(state.version, 3);
+    assert_eq!(state.version, next);
     assert_rejected(&mut state, Command::Join(join("b")), "install a newer release");
-    let newer = decode_command(&encode_command(&raise(&state, FIRST_VERSION + 1))).unwrap_err();
+    let newer = decode_command(&encode_command(&raise(&state, next))).unwrap_err();
     assert!(newer.to_string().contains("newer than this program"), "{newer}");
     let newer = decode_state(encode_state(&state, 1)).unwrap_err();
     assert!(newer.to_string().contains("newer than this program"), "{newer}");
@@ -555,7 +556,7 @@ async fn a_state_of_a_newer_version_stops_the_node_without_a_quarantine() {
     newer_encoding.truncate(newer_encoding.len() - 4);
     newer_encoding[0] += 1;
     newer_encoding.extend(crc32c::crc32c(&newer_encoding).to_le_bytes());
-    let newer_cluster = State { version: FIRST_VERSION + 1, ..state.clone() };
+    let newer_cluster = State { version: supported_version() + 1, ..state.clone() };
     for stored in [Bytes::from(newer_encoding), encode_state(&newer_cluster, 9)] {
         let replica = StoredReplica::new(&BTreeMap::from([("state".into(), stored)]));
         let error = replica.open(Machine::new().0).await.unwrap_err();
