@@ -152,8 +152,8 @@ settings! {
     /// Directory for the data of this node. Each node needs its own.
     "data_dir" = "/var/lib/rushkv" => data_dir: PathBuf, Kind::Dir, Reload::Restart;
 
-    /// Addresses of the nodes of the cluster, with or without this one. A new node joins their cluster, or bootstraps
-    /// one with them. A host name that is not a node's own serves only to join. If the list is empty, a new cluster has only
+    /// Addresses of the nodes of the cluster, with or without this one. A new node joins their cluster, or creates one
+    /// with them (see `bootstrap`). A host name that is not a node's own serves only to join. If the list is empty, a new cluster has only
     /// this node. Members use the list to find each other after their addresses have changed.
     "peers" = [] => peers: Vec<HostPort>, Kind::AddrList, Reload::Restart;
 

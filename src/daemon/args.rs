@@ -103,8 +103,8 @@ beside it in lexical order, RUSHKV__SECTION__KEY variables, flags. Without --con
 called node1 and stores its data in ./data. If a variable or --set gives data_dir, it is named after
 its host.
 
-A new node joins the cluster of the nodes in the setting peers, or bootstraps one with them. Without
-peers, it creates a cluster of its own.
+A new node joins the cluster of the nodes in the setting peers. If there is none, it waits for
+rushkvctl cluster init or cluster join. On a loopback address, it creates a cluster without waiting.
 
 Signals: SIGTERM and SIGINT finish in-flight requests and stop the node; a second signal stops it
 immediately. SIGHUP reloads the configuration.

@@ -30,6 +30,7 @@ not saved.
   systemctl stop rushkv
   rushkv salvage /var/lib/rushkv > saved.jsonl 2> lost.txt
   mv /var/lib/rushkv /var/lib/rushkv.old && systemctl start rushkv
+  rushkvctl cluster init
   rushkv-cli import saved.jsonl
 
 Exit codes: 0 all records were saved, 3 records may be lost or outdated, as standard error

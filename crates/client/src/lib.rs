@@ -53,7 +53,8 @@
 //! and leaders after its first call, and then contacts them directly. It splits batches by leader, and sends the parts concurrently. Scans
 //! can go to any node. An address that is new or has failed is checked in the background, so calls don't wait for it.
 //!
-//! A host name stands for all nodes behind it. The client stays with one cluster until no endpoint serves that cluster.
+//! A host name stands for all nodes behind it. The client stays with one cluster. It moves only to one that was restored
+//! or recovered from it, so restart a program after you have wiped its node.
 //! If the endpoints of a new client serve different clusters, its calls fail with
 //! [`InvalidArgument`](error::Reason::InvalidArgument).
 

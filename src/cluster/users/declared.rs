@@ -230,7 +230,7 @@ impl Plan {
                         .push(format!("the quota of {prefix}* was lowered by hand, and stays {old}; {UNDO}"));
                     continue;
                 }
-                self.warnings.push(format!("the quota of {prefix}* was only {old}"));
+                self.warnings.push(format!("the quota of {prefix}* is raised from {old}"));
             }
             self.set_quota(current, QuotaUpdate { prefix: prefix.clone(), limit: Some(*limit) });
         }
@@ -433,7 +433,7 @@ mod tests {
         };
         assert_eq!(
             forced(&users, declaration).warnings,
-            ["clients without a token get more rules", "the quota of a/* was only 1B"]
+            ["clients without a token get more rules", "the quota of a/* is raised from 1B"]
         );
     }
 

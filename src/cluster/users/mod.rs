@@ -149,8 +149,8 @@ impl UserDirectory {
         let is_cut_off = self.is_secured && outdated.is_none() && lag::is_cut_off(contact.silence());
         let cut_off = is_cut_off.then(|| {
             format!(
-                "node \"{}\" serves users only stale reads: it has no word from a leader of the metadata group, so it \
-                 can't know whether a token was revoked",
+                "node \"{}\" serves users only stale reads: it has no contact with a leader of the metadata group, so \
+                 it can't know whether a token was revoked; to administer it, run rushkvctl as root on the node",
                 self.view.name()
             )
         });
@@ -234,7 +234,7 @@ impl UserDirectory {
         }
         let advice = match change {
             UserChange::SetRules(_) | UserChange::AddRules(_) => {
-                "user apply takes away all rights that the file lacks"
+                "user apply takes away rights that the file lacks, and gives none back until its entry changes"
             }
             UserChange::AddToken { .. } => "declare the new token there, or user apply may revoke it",
             UserChange::Add { .. } | UserChange::Remove | UserChange::RevokeToken(_) => return warnings,

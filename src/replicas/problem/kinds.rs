@@ -347,7 +347,7 @@ pub const USERS_OUTDATED: Kind = Kind {
     reason: "USERS_OUTDATED",
     severity: Severity::Warning,
     title: "{nodes} has outdated users",
-    fix: CHECK_NODE,
+    fix: "if the metadata group has no leader, start its voters; otherwise, check the disk and the network of {nodes}",
 };
 
 pub const POOL_EXHAUSTED: Kind = Kind {

@@ -218,7 +218,7 @@ pub struct PlanFlags {
     /// Carry out exactly this plan from --dry-run; fails if the cluster has changed since
     #[arg(long, value_name = "ID")]
     pub plan: Option<String>,
-    /// Do not ask for confirmation if the cluster will tolerate fewer failures
+    /// Do not ask for confirmation if the cluster will tolerate fewer failures, or keep fewer copies
     #[arg(long, short = 'y')]
     pub yes: bool,
     /// Show the progress until all replicas have moved
@@ -248,7 +248,8 @@ pub enum Cluster {
     /// Create a new cluster of this node and its peers; run it once, on any one of them
     ///
     /// An empty disk may be one that is not mounted, so a node waits for this command, unless it advertises a loopback
-    /// address. All its peers must run and be empty. The command waits for them until --timeout, and then refuses.
+    /// address or has cluster.await_restore. All its peers must run and be empty. The command waits for them until
+    /// --timeout, and then refuses.
     /// On a member of a cluster, it does nothing. Don't run it at each start.
     Init,
     /// Show nodes, partition health, replication lag and epoch

@@ -121,9 +121,9 @@ fn check_step(file: &Path, secrets: &[Secret], retire: Option<&str>) -> Result<(
             "{file} has a new secret and an old one, whose CA is {old}; once all clients have the new CA, remove the old secret \
              with: rushkvctl secret rotate {file} --retire {old}"
         ))),
-        (None, _) => Err(Fault::Usage(format!(
-            "{file} has no old secret to remove; to add a new one, leave out --retire"
-        ))),
+        (None, _) => {
+            Err(Fault::Usage(format!("{file} has no old secret to remove, so no rotation is in progress")))
+        }
     }
 }
 

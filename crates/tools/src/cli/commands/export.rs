@@ -133,7 +133,7 @@ fn suggest_plain_scan(mut error: Error) -> Error {
     if !is_of_snapshot || error.metadata.contains_key(UNREACHED) || error.metadata.contains_key(HAS_HINT) {
         return error;
     }
-    error.message += "; export again, or add --no-snapshot if the keys may be from different moments";
+    error.message += "; export again once rushkvctl cluster health succeeds, or add --no-snapshot if the keys may be from different moments";
     error.with(HAS_HINT, true)
 }
 
