@@ -50,7 +50,7 @@ type UsersClient interface {
 	RevokeToken(ctx context.Context, in *RevokeTokenRequest, opts ...grpc.CallOption) (*ChangeUserResponse, error)
 	// Makes the users match a declaration, in one step. Each declared user gets exactly its rules and its tokens.
 	// If one of these tokens was revoked or has an expiry, it stays so, and the user also keeps its other live tokens.
-	// Rights that were taken away by hand, and quotas that were lowered, stay so until their entry in the declaration changes.
+	// Rights that were taken away by hand, and quotas that were lowered, stay so until the declaration gives more than before.
 	ApplyUsers(ctx context.Context, in *ApplyUsersRequest, opts ...grpc.CallOption) (*ApplyUsersResponse, error)
 	// Returns the last 1,000 administrative changes, oldest first. Older ones are in the nodes' logs.
 	ListAuditLog(ctx context.Context, in *ListAuditLogRequest, opts ...grpc.CallOption) (*ListAuditLogResponse, error)
@@ -160,7 +160,7 @@ type UsersServer interface {
 	RevokeToken(context.Context, *RevokeTokenRequest) (*ChangeUserResponse, error)
 	// Makes the users match a declaration, in one step. Each declared user gets exactly its rules and its tokens.
 	// If one of these tokens was revoked or has an expiry, it stays so, and the user also keeps its other live tokens.
-	// Rights that were taken away by hand, and quotas that were lowered, stay so until their entry in the declaration changes.
+	// Rights that were taken away by hand, and quotas that were lowered, stay so until the declaration gives more than before.
 	ApplyUsers(context.Context, *ApplyUsersRequest) (*ApplyUsersResponse, error)
 	// Returns the last 1,000 administrative changes, oldest first. Older ones are in the nodes' logs.
 	ListAuditLog(context.Context, *ListAuditLogRequest) (*ListAuditLogResponse, error)

@@ -46,7 +46,7 @@ pub struct Plan {
 }
 
 /// The end of each warning about a restriction that stays.
-const UNDO: &str = "to undo this, change its entry in the file, or run rushkvctl user apply --force";
+const UNDO: &str = "to undo this, give it more in the file, or run rushkvctl user apply --force";
 
 /// How many users a refusal names.
 const NAMED_MAX: usize = 10;
@@ -85,7 +85,8 @@ pub fn plan(current: &Users, history: History<'_>, declaration: &Declaration, no
         let user = &match old {
             // A user with tokens stays removed because these are revoked. New ones bring it back.
             None if is_restricted && user.tokens.is_empty() => {
-                plan.warnings.push(format!("the user {name} was removed by hand, and is not added; {UNDO}"));
+                plan.warnings
+                    .push(format!("the user {name} may have been removed by hand, and is not added; {UNDO}"));
                 continue;
             }
             Some(old) if stays_restricted => {
@@ -164,7 +165,7 @@ fn check_pruning(current: &Users, plan: &Plan, declaration: &Declaration) -> Res
 fn remembered(current: &Users, Declaration { users, quotas, prune, .. }: &Declaration) -> LastDeclared {
     let mut last = LastDeclared::clone(&current.last_declared);
     last.rules.retain(|name, _| !prune && (name == ANONYMOUS || current.by_name.contains_key(name)));
-    last.rules.extend(users.iter().map(|user| (user.name.clone(), LastDeclared::fingerprint(&user.rules))));
+    last.rules.extend(users.iter().map(|user| (user.name.clone(), LastDeclared::fingerprints(&user.rules))));
     if let Some(quotas) = quotas {
         last.quotas.retain(|prefix, _| !prune && current.quotas.contains_key(prefix));
         last.quotas.extend(quotas.clone());
@@ -571,6 +572,35 @@ mod tests {
                 ["add rule", "remove rule", "add user", "add rule", "raise quota"]
             );
         }
+    }
+
+    #[test]
+    fn an_edit_that_gives_nothing_new_undoes_no_restriction() {
+        let mut automation = Automation::new(VERSION_3);
+        automation.restrict_all();
+        automation.allow(&[]);
+        automation.file.quotas = Some([("a/".into(), 9)].into());
+        for rules in [&["read a/*", "write a/*"][..], &["write a/*"], &["write a/b/*"]] {
+            automation.file.users[0] = user("app", rules, &[1], 20);
+            assert_eq!(automation.apply(), [""; 0], "{rules:?}");
+        }
+    }
+
+    #[test]
+    fn neither_a_restore_nor_the_first_declaration_of_a_user_undoes_a_restriction() {
+        let mut automation = Automation::new(VERSION_3);
+        automation.restrict_all();
+        automation.state.users.last_declared = Default::default();
+        automation.state.audit_log.clear();
+        let change = UserChange::SetRules(Default::default());
+        automation.run("restore 1", Command::ChangeUser { name: "app".into(), change });
+        assert_eq!(automation.apply(), [""; 0]);
+
+        let by_hand = user("b", &["read b/*"], &[7], 10);
+        automation.change("b", UserChange::Add { rules: by_hand.rules.clone(), token: None });
+        automation.change("b", UserChange::SetRules(Default::default()));
+        automation.file.users.push(by_hand);
+        assert_eq!(automation.apply(), ["add token"]);
     }
 
     #[test]

@@ -234,7 +234,7 @@ impl UserDirectory {
         }
         let advice = match change {
             UserChange::SetRules(_) | UserChange::AddRules(_) => {
-                "user apply takes away rights that the file lacks, and gives none back until its entry changes"
+                "user apply takes away rights that the file lacks, and gives none back until the file adds one"
             }
             UserChange::AddToken { .. } => "declare the new token there, or user apply may revoke it",
             UserChange::Add { .. } | UserChange::Remove | UserChange::RevokeToken(_) => return warnings,

@@ -6130,7 +6130,7 @@ pub mod users_client {
         }
         /// Makes the users match a declaration, in one step. Each declared user gets exactly its rules and its tokens.
         /// If one of these tokens was revoked or has an expiry, it stays so, and the user also keeps its other live tokens.
-        /// Rights that were taken away by hand, and quotas that were lowered, stay so until their entry in the declaration changes.
+        /// Rights that were taken away by hand, and quotas that were lowered, stay so until the declaration gives more than before.
         pub async fn apply_users(
             &mut self,
             request: impl tonic::IntoRequest<super::ApplyUsersRequest>,
@@ -6244,7 +6244,7 @@ pub mod users_server {
         >;
         /// Makes the users match a declaration, in one step. Each declared user gets exactly its rules and its tokens.
         /// If one of these tokens was revoked or has an expiry, it stays so, and the user also keeps its other live tokens.
-        /// Rights that were taken away by hand, and quotas that were lowered, stay so until their entry in the declaration changes.
+        /// Rights that were taken away by hand, and quotas that were lowered, stay so until the declaration gives more than before.
         async fn apply_users(
             &self,
             request: tonic::Request<super::ApplyUsersRequest>,

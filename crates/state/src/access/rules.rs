@@ -179,7 +179,12 @@ impl Rules {
 
     /// Returns whether these rules allow all that `other` allows.
     pub fn include(&self, other: &Rules) -> bool {
-        other.0.iter().all(|rule| rule.actions.iter().all(|action| self.allow_key(*action, &rule.prefix)))
+        other.rights().all(|(action, prefix)| self.allow_key(action, prefix))
+    }
+
+    /// Returns each action of each rule, with its prefix.
+    pub(crate) fn rights(&self) -> impl Iterator<Item = (Action, &[u8])> {
+        self.0.iter().flat_map(|rule| rule.actions.iter().map(|action| (*action, &rule.prefix[..])))
     }
 
     /// Returns the rules for what both sets allow.

@@ -38,7 +38,10 @@ pub(super) async fn run(mut lost: Vec<String>, client: &Client, printer: &mut Pr
         check_named(problems, &lost)?;
         client.accept_loss(&lost).await
     };
-    let mut nodes = BTreeSet::from_iter(accept(&read_problems().await?).await?);
+    let overview = client.overview().await?;
+    let problems = overview.info.unwrap_or_default().problems;
+    check_known(&overview.nodes, &problems, &lost)?;
+    let mut nodes = BTreeSet::from_iter(accept(&problems).await?);
     printer.message("waiting until all partitions have a leader");
     loop {
         tokio::time::sleep(PAUSE).await;
@@ -72,6 +75,23 @@ pub(super) async fn run(mut lost: Vec<String>, client: &Client, printer: &mut Pr
         }
     }
     Ok(0)
+}
+
+/// Fails for a mistyped name. A node that is outdated may know no members, but then a problem names it.
+fn check_known(members: &[v1::Node], problems: &[v1::Problem], lost: &[String]) -> Result<(), Error> {
+    let is_known = |name: &&String| {
+        members.iter().any(|member| member.name == **name)
+            || problems.iter().any(|problem| problem.nodes.contains(name))
+    };
+    match lost.iter().find(|name| !members.is_empty() && !is_known(name)) {
+        Some(name) => {
+            let message = format!(
+                "the cluster has no node \"{name}\"; rushkvctl cluster health names those that it waits for"
+            );
+            Err(Error::new(Reason::NotFound, message).with(HAS_HINT, true))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Fails if the cluster waits for a node that the operator has not named. The nodes enforce this, too, but would only keep waiting.

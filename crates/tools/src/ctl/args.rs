@@ -472,7 +472,7 @@ pub enum User {
     ///
     /// A token that was revoked, or has an expiry, stays so. The command then warns, and keeps the live tokens of that user.
     /// Rights that `user allow` or `user remove` has taken away, and a quota that `quota set` has lowered, also stay so, until
-    /// their entry in the file changes.
+    /// their entry in the file gives more than before.
     #[command(after_long_help = APPLY_EXAMPLE)]
     Apply {
         /// The TOML file with the users

@@ -74,7 +74,7 @@ fn other_commands() -> Vec<Command> {
 fn last_declared() -> LastDeclared {
     let rules = Rules(vec![Rule::parse(b"read app/*").unwrap(), Rule::parse(b"monitor").unwrap()]);
     LastDeclared {
-        rules: [("app".into(), LastDeclared::fingerprint(&rules))].into(),
+        rules: [("app".into(), LastDeclared::fingerprints(&rules))].into(),
         quotas: [("app/".into(), 3)].into(),
     }
 }
