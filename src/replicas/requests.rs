@@ -206,10 +206,9 @@ impl Replicas {
     fn recall_from_parent(&self, child: &Replica, attempt: Attempt, command: &[u8]) -> Recalled {
         let child = child.group.key().group.0.checked_sub(1);
         let recalled = self.all().into_iter().find_map(|(_, parent)| {
-            let (since, range) =
+            let (since, _) =
                 parent.totals.assignments().generations().find(|(_, range)| range.child == child)?;
-            let request =
-                Request { id: attempt.id, known: attempt.known_revision.saturating_sub(range.revision_base) };
+            let request = Request { id: attempt.id, known: parent.totals.index_at(attempt.known_revision) };
             Some(parent.group.recall(request, command, since))
         });
         recalled.unwrap_or(Recalled::Unknown)

@@ -533,6 +533,7 @@ impl Simulation {
     fn published(&self, key: LogKey, index: u64, keyspace: &Keyspace) {
         let mut invariants = self.invariants.borrow_mut();
         invariants.same_state.published(key, index, keyspace);
+        invariants.acknowledged.published(key.group, index, keyspace);
         invariants.balances.published(key.group, index, keyspace);
     }
 

@@ -141,18 +141,16 @@ impl Assignments {
 
     /// Returns a log index that the partition had reached when a client saw `revision`, or 0 if that is not known.
     pub fn index_at(&self, revision: u64) -> u64 {
-        let Some(newest) = self.newest() else { return revision };
         if self.has_skipped(revision) {
             return 0;
         }
-        let mut base = 0;
-        for (since, one) in self.0.iter().rev().take_while(|(_, one)| one.generation == newest.generation) {
-            base = one.revision_base;
-            if base + since <= revision {
-                break;
-            }
-        }
-        revision.saturating_sub(base)
+        // A split keeps the base of its parent. Where a new generation raises it, earlier revisions are from another log.
+        let continues = |(_, old): &(u64, Assignment), (_, new): &(u64, Assignment)| {
+            old.generation == new.generation || old.revision_base == new.revision_base
+        };
+        let Some(run) = self.0.chunk_by(continues).next_back() else { return revision };
+        let found = run.iter().rfind(|(since, one)| one.revision_base + since <= revision).or(run.first());
+        found.map_or(0, |(_, one)| revision.saturating_sub(one.revision_base))
     }
 
     pub(super) fn encode(&self) -> Bytes {
@@ -224,6 +222,10 @@ mod tests {
             [false, true, true, false, false]
         );
         assert_eq!(revisions.map(|revision| assignments.index_at(revision)), [8, 0, 0, 9, 12]);
+        assignments.assign(20, assignment(2));
+        assert_eq!(assignments.index_at(108), 8, "a split keeps the base");
+        assignments.assign(30, assignment(50));
+        assert_eq!([108, 5031].map(|revision| assignments.index_at(revision)), [0, 31]);
     }
 
     #[test]

@@ -266,6 +266,8 @@ pub async fn without_first_leader(seed: u64) {
 pub async fn with_retries(seed: u64) {
     let rng = &Rng::new(seed, "splits");
     healing::start_nodes(3, true, Duration::ZERO).await;
+    // The known revision is then older than a lift of the parent, too.
+    crate::simulation::world::operator::set_founders(false);
     let add = async |number: u8| {
         let attempt = Some(Attempt { id: [number; 16], known_revision: 1 });
         call(rng, async move |it, deadline| {

@@ -37,6 +37,7 @@ pub async fn bootstrap_with(nodes: u32, replicas: u32, partitions: u32) {
     for (number, member) in &mut members {
         member.zone = sim().nodes.borrow()[number].zone.into();
     }
+    set_founders(true);
     let voters = [1, 2, 3].map(|id| meta::group0_replica(NodeId(id)));
     let first = sim().meta(NodeId(1)).expect("the node is not running").group;
     sim().run_on(NodeId(1), async move |_| first.initialize(&voters).await.unwrap()).await.unwrap();
@@ -50,6 +51,14 @@ pub async fn bootstrap_with(nodes: u32, replicas: u32, partitions: u32) {
         members,
     };
     change(NodeId(1), &Command::CreateCluster(form), REQUEST_TIMEOUT).await.unwrap();
+}
+
+/// Sets whether the running processes have created the cluster. Others lift the revisions before their first write.
+pub fn set_founders(are_founders: bool) {
+    let nodes = Vec::from_iter(sim().nodes.borrow().keys().copied());
+    for process in nodes.into_iter().filter_map(|node| sim().process(node)) {
+        process.view.is_founder.store(are_founders, std::sync::atomic::Ordering::Relaxed);
+    }
 }
 
 /// Adds a user, and then adds a node and removes another one in random order.

@@ -192,11 +192,14 @@ impl Standing {
     /// Returns whether the scope has had no change and no new writer since it was seen. Comparing the records would miss a key
     /// that was created and deleted again.
     pub fn is_unchanged(&self, feed: &Ring, Validity { scope, seen }: &Validity) -> bool {
-        if !self.serves(seen.generation) || self.writers.iter().any(|writer| writer.index > seen.index) {
+        if !self.serves(seen.generation) || seen.index > self.index {
+            return false;
+        }
+        if self.writers.iter().any(|writer| writer.index > seen.index) {
             return false;
         }
         let until = self.assignments.revision(self.index);
-        let mut after = self.assignments.revision(seen.index.min(self.index));
+        let mut after = self.assignments.revision(seen.index);
         loop {
             match feed.read(scope.ranges(), after, until, Detail::Keys) {
                 Read::Batch(batch) if !batch.changes.is_empty() => return false,
