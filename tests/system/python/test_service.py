@@ -277,9 +277,9 @@ def secure(subtests, node):
         assert state["ActiveState"] == "failed" and state["ExecMainStatus"] == "78", state
         print(node.await_journal("rushkvctl secret generate", since).strip())
     with subtests.test("an upgrade does not stop a node that other hosts can reach, even if it has no secret file"):
-        # Earlier versions did not record who could reach the node.
-        machine.run(["rm", f"{DATA}/ACCESS"])
+        machine.put("/etc/rushkv/conf.d/open.toml", "security.insecure = true\n")
         node.systemctl("start", UNIT)
+        machine.run(["rm", "/etc/rushkv/conf.d/open.toml"])
         pid, since = node.pid(), machine.now()
         node.dpkg("-i", "/root/rushkv.deb")
         node.await_active(other_than=pid)
