@@ -1,6 +1,7 @@
 package tests
 
 import (
+	"context"
 	"errors"
 	"strings"
 	"testing"
@@ -18,7 +19,21 @@ func TestAddressesOfTwoClustersAreRejected(t *testing.T) {
 	})
 }
 
-func TestAClientMovesToTheClusterThatHasReplacedItsOwn(t *testing.T) {
+func TestAClientDoesNotMoveToAnEmptyCluster(t *testing.T) {
+	cluster, kv := startAndConnect(t, 1)
+	must(kv.Put(t.Context(), "old", ""))
+	node := cluster.Nodes[0]
+	node.Kill()
+	wantError(t, errors.Join(node.Wipe(), node.Start(), node.AwaitReady()), nil)
+
+	ctx, cancel := context.WithTimeout(t.Context(), 4*time.Second)
+	defer cancel()
+	if _, err := kv.Get(ctx, "old"); err == nil || errors.Is(err, rushkv.ErrNotFound) {
+		t.Errorf("the empty cluster has answered: %v", err)
+	}
+}
+
+func TestAClientMovesToTheClusterThatWasRecoveredFromItsOwn(t *testing.T) {
 	cluster, kv := startAndConnect(t, 1)
 	must(kv.Put(t.Context(), "old", ""))
 	watcher := must(kv.Watch(t.Context(), rushkv.Keys{}))
@@ -31,13 +46,14 @@ func TestAClientMovesToTheClusterThatHasReplacedItsOwn(t *testing.T) {
 	if _, ok := live.Get("old"); !ok {
 		t.Error("the map has lost its records in an outage")
 	}
-	wantError(t, errors.Join(node.Wipe(), node.Start(), node.AwaitReady()), nil)
+	wantError(t, errors.Join(node.Recover(), node.Start(), node.AwaitReady()), nil)
 
-	must(kv.Put(t.Context(), "new", ""))
 	wantError(t, errOf(watcher.Next(t.Context())), rushkv.ErrWatchReset)
-	if event := must(watcher.Next(t.Context())); event.Key != "new" {
+	if event := must(watcher.Next(t.Context())); event.Key != "old" {
 		t.Errorf("got %+v", event)
 	}
+	must(kv.Delete(t.Context(), "old"))
+	must(kv.Put(t.Context(), "new", ""))
 	await(t, "the map has only the new record", func() bool {
 		records := live.Snapshot()
 		return live.Err() == nil && len(records) == 1 && records["new"].Version == 1
@@ -74,7 +90,7 @@ func TestAPinnedCallDoesNotReachTheNextCluster(t *testing.T) {
 
 	node := cluster.Nodes[0]
 	node.Kill()
-	wantError(t, errors.Join(node.Wipe(), node.Start(), node.AwaitReady()), nil)
+	wantError(t, errors.Join(node.Recover(), node.Start(), node.AwaitReady()), nil)
 
 	wantError(t, errOf(kv.Get(pinned, "old")), rushkv.ErrClusterChanged)
 	wantError(t, errOf(kv.Put(pinned, "new", "")), rushkv.ErrClusterChanged)

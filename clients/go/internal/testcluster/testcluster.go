@@ -165,6 +165,31 @@ func (n *Node) Wipe() error {
 	return os.RemoveAll(n.dir)
 }
 
+// Recover turns the only node of a cluster, which is not running, into a new cluster that descends from it.
+func (n *Node) Recover() error {
+	report, plan := n.dir+".report", n.dir+".plan"
+	for _, step := range []struct {
+		output string
+		args   []string
+	}{
+		{report, []string{"recover", "inspect", n.dir}},
+		{plan, []string{"recover", "plan", "--rolled-back", report}},
+		{os.DevNull, []string{"recover", "apply", "--yes", plan, n.dir}},
+	} {
+		var messages strings.Builder
+		command := exec.Command(program(), step.args...)
+		command.Env, command.Stderr = []string{}, &messages
+		output, err := command.Output()
+		if err != nil {
+			return fmt.Errorf("%v: %w: %s", step.args, err, &messages)
+		}
+		if err := os.WriteFile(step.output, output, 0o600); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // Pause stops the process, whose connections stay open.
 func (n *Node) Pause() error {
 	if err := n.process.Process.Signal(syscall.SIGSTOP); err != nil {
