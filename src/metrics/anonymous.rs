@@ -13,7 +13,8 @@ const PRIVATE_LABELS: [&str; 2] = ["user", "prefix"];
 
 /// Of the series with names, keeps only the fullest quota and the token that expires first.
 pub(super) fn remove_names(families: &mut Vec<MetricFamily>) {
-    let (fullest, earliest) = (fullest_quota(families), earliest_token(families));
+    let fullest = fullest_quota(families);
+    let earliest = earliest_token(families);
     for family in families.iter_mut() {
         let kept = match family.name() {
             QUOTA_USED | QUOTA_LIMIT => fullest.as_deref(),

@@ -313,7 +313,8 @@ async fn a_target_whose_runner_has_stopped_is_overdue_until_it_is_forgotten() {
     let site = Site::start();
     let client = site.client();
     let cut = client.take_cut(v1::TakeCutRequest { dry_run: true }).await.unwrap();
-    let (now, earlier) = (cut.at_unix_ms, cut.at_unix_ms - 600_000);
+    let now = cut.at_unix_ms;
+    let earlier = cut.at_unix_ms - 600_000;
     let lease = v1::LeaseTargetRequest { target: 2, url_hash: 2, runner: "r".into(), release: false };
     client.lease_target(lease.clone()).await.unwrap();
     // The first runner has stopped, and someone has made single backups, also in its target.

@@ -586,7 +586,8 @@ impl Authenticator {
         let error = match index.log_in(token.as_ref(), unix_ms()) {
             Ok(login) => {
                 let (authenticator, share) = (self.clone(), share(&login.user.name)?);
-                let (outdated, cut_off) = (index.outdated.clone(), index.cut_off.clone());
+                let outdated = index.outdated.clone();
+                let cut_off = index.cut_off.clone();
                 return Ok(Arc::new(Session {
                     authenticator,
                     client,

@@ -97,7 +97,8 @@ impl Backup for NodeService {
         &self,
         request: Request<v1::ForgetTargetRequest>,
     ) -> RpcResult<v1::ForgetTargetResponse> {
-        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let limit = Clock::of(&request).unary();
+        let by = Origin::of(&request).actor();
         let forgotten = limit.write(self.node.backups.forget(request.get_ref().target, &by, limit.node));
         respond(forgotten.await.map(|existed| v1::ForgetTargetResponse { existed }))
     }

@@ -28,7 +28,8 @@ impl Maintenance for NodeService {
     }
 
     async fn init(&self, request: Request<v1::InitRequest>) -> RpcResult<v1::InitResponse> {
-        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let limit = Clock::of(&request).unary();
+        let by = Origin::of(&request).actor();
         let initialized = limit.write(self.node.membership.init(limit.node)).await;
         if initialized.as_ref().is_ok_and(|response| response.changed) {
             self.node.audit.record(by, "cluster init".into());

@@ -118,7 +118,8 @@ async fn headers_over_the_limit_are_refused() {
 #[tokio::test]
 async fn failures_are_counted_by_their_reason_and_not_by_the_status() {
     let server = Server::start(Options::default()).await;
-    let (mut kv, mut original) = (server.kv().await, RushKvClient::new(server.channel().await));
+    let mut kv = server.kv().await;
+    let mut original = RushKvClient::new(server.channel().await);
     for reason in [Reason::QuotaExceeded, Reason::DiskLow] {
         *server.node.write_error.lock() = Some(Error::new(reason, "an error of the node"));
         kv.put(put("k", "v")).await.unwrap_err();

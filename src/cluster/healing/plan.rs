@@ -368,7 +368,7 @@ impl View<'_> {
         if suitable.is_empty() {
             return Err("the other nodes have too little disk space; add a node, or grow their disks".into());
         }
-        suitable.retain(|it| survives(self.reports.get(&it.number), load.held_by(it.number) + 1));
+        suitable.retain(|node| survives(self.reports.get(&node.number), load.held_by(node.number) + 1));
         if suitable.is_empty() {
             return Err(
                 "the other nodes have too little memory; add a node, or raise their setting memory".into()

@@ -144,7 +144,8 @@ pub fn plan(current: &Users, history: History<'_>, declaration: &Declaration, no
 fn check_pruning(current: &Users, plan: &Plan, declaration: &Declaration) -> Result<(), String> {
     let removals = plan.updates.iter().filter(|update| update.user.is_none());
     let names = Vec::from_iter(removals.map(|update| update.name.as_str()));
-    let (count, present) = (names.len(), current.by_name.len());
+    let count = names.len();
+    let present = current.by_name.len();
     let is_expected = match declaration.prune_count {
         Some(expected) => count == 0 || count == expected as usize,
         // Replacing the only user is no sign of a mistake.
@@ -243,7 +244,8 @@ impl Plan {
     /// Returns the command for users with this revision. It never needs a newer cluster version than `version`, because an apply
     /// follows each upgrade of the chart, and must not end the time in which that can be rolled back.
     pub fn command(&self, revision: u64, version: u32) -> Command {
-        let (updates, quotas) = (self.updates.clone(), self.quotas.clone());
+        let updates = self.updates.clone();
+        let quotas = self.quotas.clone();
         match self.declared.clone().filter(|_| version >= VERSION_3) {
             Some(declared) => Command::DeclareUsers { revision, updates, quotas, declared },
             None => Command::UpdateUsers { revision, updates, quotas },

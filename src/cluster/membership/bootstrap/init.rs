@@ -35,7 +35,12 @@ impl Membership {
         let left = deadline.saturating_duration_since(Instant::now());
         let asks_until = deadline - FINISH_MAX.min(left / 3);
         if self.options.peers.is_empty() {
-            sleep_until(asks_until.min(self.started + LISTEN)).await;
+            let has_listened = self.started + LISTEN;
+            if has_listened >= asks_until {
+                let why = "no cluster was created: the node has only just started; repeat the command with a longer timeout";
+                return Err(Error::new(Reason::ClusterRefused, why).with(HAS_HINT, true));
+            }
+            sleep_until(has_listened).await;
         }
         let word = self.init_calls.subscribe();
         let _ = timeout_at(asks_until, clusters.wait_for(Option::is_some)).await;

@@ -193,7 +193,8 @@ fn localhost_is_no_shared_name() {
 #[test]
 fn a_new_cluster_needs_one_node_that_asks_for_it() {
     let quiet = |name, seen| v1::PeerState { asks_for_cluster: false, ..peer_state(name, seen) };
-    let (a, b) = (quiet("a", &["a", "b"]), quiet("b", &["a", "b"]));
+    let a = quiet("a", &["a", "b"]);
+    let b = quiet("b", &["a", "b"]);
     assert_eq!(decide(&a, &[response(b.clone())]), BootstrapStep::AwaitInit);
     assert_eq!(decide(&b, &[response(a.clone())]), BootstrapStep::AwaitInit);
     assert_eq!(decide(&quiet("a", &[]), &[]), BootstrapStep::AwaitInit);
