@@ -111,7 +111,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} can't connect to {{ $value }} of its peers"
-          description: "Every node is up, so look for a firewall or a wrong advertise_addr."
+          description: "No scrape fails, so look for a deleted node, a firewall or a wrong advertise_addr."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvpeerdisconnected
 
       - alert: RushKVFollowersSilent
@@ -122,7 +122,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Replicas in {{ $labels.job }} do not respond to their leaders"
-          description: "Replicas affected: {{ $value }}. Every node is up, so look for a quarantined replica or a stalled disk."
+          description: "Replicas affected: {{ $value }}. No scrape fails, so look for a deleted node, a quarantined replica or a stalled disk."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvfollowerssilent
 
       - alert: RushKVReplicationLag
@@ -136,8 +136,11 @@ groups:
           description: "It lacks {{ $value }} log entries or more. Its node is catching up, or is too slow for the write load."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvreplicationlag
 
+      # A cluster that is restored from a backup starts with a low epoch, but none of its nodes is behind another.
       - alert: RushKVEpochBehind
-        expr: rushkv_cluster_epoch < on (job) group_left () max by (job) (rushkv_cluster_epoch offset 10m)
+        expr: |
+          rushkv_cluster_epoch < on (job) group_left () max by (job) (rushkv_cluster_epoch offset 10m)
+          and rushkv_cluster_epoch < on (job) group_left () max by (job) (rushkv_cluster_epoch)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -167,8 +170,9 @@ groups:
           description: "At the rate of the last 6 hours, the node will refuse puts within a day. Add space or nodes."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvdiskfillingup
 
+      # The limit is the bound of a bucket. With 0.1, interpolation would let fsyncs of 52 ms fire the alert.
       - alert: RushKVSlowFsync
-        expr: histogram_quantile(0.99, rate(rushkv_wal_fsync_duration_seconds_bucket[5m])) > 0.1
+        expr: histogram_quantile(0.99, rate(rushkv_wal_fsync_duration_seconds_bucket[5m])) > 0.1024
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -233,14 +237,18 @@ groups:
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvscruboverdue
 
       # The metrics are those of the target that is furthest behind. The interval is that of rushkvctl backup run, or a day.
-      # A backup that is dated in the future counts as overdue.
+      # A backup that is dated in the future counts as overdue. This alert and the next two ignore nodes without a metadata
+      # leader, because a removed or disconnected node exports the last values that it received.
       - alert: RushKVBackupOverdue
         expr: |
           (
-            min by (job) (abs(time() - rushkv_cluster_backup_timestamp_seconds) - 1.05 * rushkv_cluster_backup_interval_seconds) > 120
+            min by (job) (
+              abs(time() - rushkv_cluster_backup_timestamp_seconds) - 1.05 * rushkv_cluster_backup_interval_seconds
+              unless on (job, instance) rushkv_cluster_has_leader == 0
+            ) > 120
             and max by (job) (rushkv_node_keys) > 0
           )
-          or max by (job) (rushkv_cluster_backup_failing_targets) > 0
+          or max by (job) (rushkv_cluster_backup_failing_targets unless on (job, instance) rushkv_cluster_has_leader == 0) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -250,7 +258,10 @@ groups:
 
       # Without a token, a secured node exports only the fullest quota and the earliest expiry, and no names.
       - alert: RushKVQuotaAlmostFull
-        expr: max by (job, prefix) (rushkv_quota_used_bytes / rushkv_quota_limit_bytes) > 0.9
+        expr: |
+          max by (job, prefix) (
+            rushkv_quota_used_bytes / rushkv_quota_limit_bytes unless on (job, instance) rushkv_cluster_has_leader == 0
+          ) > 0.9
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -259,7 +270,10 @@ groups:
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvquotaalmostfull
 
       - alert: RushKVTokenExpiring
-        expr: min by (job, user) (rushkv_user_token_expiry_timestamp_seconds) - time() < 7 * 86400
+        expr: |
+          min by (job, user) (
+            rushkv_user_token_expiry_timestamp_seconds unless on (job, instance) rushkv_cluster_has_leader == 0
+          ) - time() < 7 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:

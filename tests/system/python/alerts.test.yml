@@ -1,4 +1,4 @@
-# Unit tests of etc/alerts.yml, run by alerts.py. Each test contains the complete list of firing alerts, to ensure that
+# Unit tests of etc/alerts.yml, run by test_alerts.py. Each test contains the complete list of firing alerts, to ensure that
 # one cause does not fire more alerts than necessary. "1x39" means 40 samples of 1, "_" a missing sample, and "stale"
 # the end of a series.
 rule_files: [../../../etc/alerts.yml]
@@ -43,8 +43,8 @@ tests:
       # Requests fail while kv1 stops and starts: a burst of 300, a third of the requests in that minute.
       - {series: 'rushkv_grpc_request_duration_seconds_count{job="rushkv", instance="kv1", kind="call"}', values: '0+150x39 stale _x3 0+150x195'}
       - {series: 'rushkv_grpc_failures_total{job="rushkv", instance="kv1", code="UNAVAILABLE"}', values: '0x38 150 stale _x3 0 150x194'}
-      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.02"}', values: '0+900x39 stale _x3 0+900x195'}
-      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.2"}', values: '0+905x39 stale _x3 0+905x195'}
+      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.0512"}', values: '0+900x39 stale _x3 0+900x195'}
+      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.2048"}', values: '0+905x39 stale _x3 0+905x195'}
       - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="+Inf"}', values: '0+905x39 stale _x3 0+905x195'}
       - {series: 'rushkv_node_disk_free_bytes{job="rushkv", instance="kv1"}', values: '60e9-1e6x39 stale _x3 60e9-1e6x195'}
       - {series: 'rushkv_node_disk_total_bytes{job="rushkv", instance="kv1"}', values: '100e9x39 stale _x3 100e9x195'}
@@ -308,18 +308,18 @@ tests:
           - labels: 'ALERTS{alertname="RushKVDiskFillingUp", alertstate="firing", severity="warning", job="rushkv", instance="kv1"}'
             value: 1
 
-  # Of 100 fsyncs, 2 take over 100 ms on kv1, and 2 take over 20 ms on kv2.
+  # Of 100 fsyncs, 2 take over 103 ms on kv1. On kv2, all take 60 ms.
   - name: a slow disk
     interval: 15s
     input_series:
       - {series: 'up{job="rushkv", instance="kv1"}', values: '1x100'}
-      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.02"}', values: '0+90x100'}
-      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.1"}', values: '0+98x100'}
-      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.2"}', values: '0+100x100'}
+      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.0512"}', values: '0+90x100'}
+      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.1024"}', values: '0+98x100'}
+      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="0.2048"}', values: '0+100x100'}
       - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv1", le="+Inf"}', values: '0+100x100'}
-      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv2", le="0.02"}', values: '0+98x100'}
-      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv2", le="0.1"}', values: '0+100x100'}
-      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv2", le="0.2"}', values: '0+100x100'}
+      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv2", le="0.0512"}', values: '0x100'}
+      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv2", le="0.1024"}', values: '0+100x100'}
+      - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv2", le="0.2048"}', values: '0+100x100'}
       - {series: 'rushkv_wal_fsync_duration_seconds_bucket{job="rushkv", instance="kv2", le="+Inf"}', values: '0+100x100'}
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
@@ -501,3 +501,35 @@ tests:
         exp_samples:
           - labels: 'ALERTS{alertname="RushKVClusterMissing", alertstate="firing", severity="critical", job="rushkv"}'
             value: 1
+
+  - name: a cluster that is restored from a backup fires nothing
+    interval: 1m
+    input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x40'}
+      - {series: 'rushkv_cluster_epoch{job="rushkv", instance="kv1"}', values: '90x14 5x25'}
+      - {series: 'rushkv_cluster_epoch{job="rushkv", instance="kv2"}', values: '90x14 5x25'}
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[40m])
+        eval_time: 40m
+        exp_samples: []
+
+  # kv4 was removed and still runs. Since then, the quota was raised, the token replaced, and the backup target repaired.
+  - name: the outdated values of a removed node fire nothing
+    interval: 1m
+    input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x20'}
+      - {series: 'rushkv_cluster_has_leader{job="rushkv", instance="kv1"}', values: '1x20'}
+      - {series: 'rushkv_cluster_backup_failing_targets{job="rushkv", instance="kv1"}', values: '0x20'}
+      - {series: 'rushkv_quota_used_bytes{job="rushkv", instance="kv1", prefix="a/*"}', values: '95x20'}
+      - {series: 'rushkv_quota_limit_bytes{job="rushkv", instance="kv1", prefix="a/*"}', values: '200x20'}
+      - {series: 'rushkv_user_token_expiry_timestamp_seconds{job="rushkv", instance="kv1", user="a"}', values: '9e6x20'}
+      - {series: 'up{job="rushkv", instance="kv4"}', values: '1x20'}
+      - {series: 'rushkv_cluster_has_leader{job="rushkv", instance="kv4"}', values: '0x20'}
+      - {series: 'rushkv_cluster_backup_failing_targets{job="rushkv", instance="kv4"}', values: '1x20'}
+      - {series: 'rushkv_quota_used_bytes{job="rushkv", instance="kv4", prefix="a/*"}', values: '95x20'}
+      - {series: 'rushkv_quota_limit_bytes{job="rushkv", instance="kv4", prefix="a/*"}', values: '100x20'}
+      - {series: 'rushkv_user_token_expiry_timestamp_seconds{job="rushkv", instance="kv4", user="a"}', values: '500000x20'}
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[20m])
+        eval_time: 20m
+        exp_samples: []
