@@ -351,28 +351,36 @@ async fn a_cluster_from_snapshots_continues_with_the_newest_and_repeats_no_revis
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rollback_resets_only_the_watches_that_have_seen_lost_writes() {
-    let (_dir, mut nodes) = new_nodes(1, "fjall");
-    let node = &mut nodes[0];
     let position = async |node: &Daemon| {
         let mut watch = client(node).watch(Keys::prefix("key")).await.unwrap();
         while watch.next().await.unwrap().unwrap() != Update::Synced {}
         watch.position()
     };
-    node.start();
-    write(node, "old").await;
-    let kept = position(node).await;
-    let copy = snapshot(node).await;
-    write(node, "lost").await;
-    let lost = position(node).await;
-    node.kill();
-    roll_back(node, &copy);
-    node.start();
-    write(node, "new").await;
-    for (position, is_reset) in [(kept, false), (lost, true)] {
-        let options = WatchOptions { position, ..WatchOptions::default() };
-        let mut watch = client(node).watch_with(Keys::prefix("key"), options).await.unwrap();
-        let first = watch.next().await.unwrap().unwrap();
-        assert_eq!(first == Update::Reset, is_reset, "{first:?}");
+    // The first lost write has the revision of the election that follows the rollback.
+    for (lost_writes, has_new_write) in [(1, false), (1, true), (2, false), (5, true)] {
+        let (_dir, mut nodes) = new_nodes(1, "fjall");
+        let node = &mut nodes[0];
+        node.start();
+        write(node, "old").await;
+        let kept = position(node).await;
+        let copy = snapshot(node).await;
+        for _ in 0..lost_writes {
+            client(node).put("key", "lost").await.unwrap();
+        }
+        let lost = position(node).await;
+        node.kill();
+        roll_back(node, &copy);
+        node.start();
+        let later = position(node).await;
+        if has_new_write {
+            write(node, "new").await;
+        }
+        for (position, is_reset) in [(kept, false), (later, false), (lost, true)] {
+            let options = WatchOptions { position, ..WatchOptions::default() };
+            let mut watch = client(node).watch_with(Keys::prefix("key"), options).await.unwrap();
+            let first = watch.next().await.unwrap().unwrap();
+            assert_eq!(first == Update::Reset, is_reset, "{first:?} after {lost_writes} lost writes");
+        }
     }
 }
 

@@ -103,6 +103,9 @@ pub trait Machine: Send + Sync + 'static {
     /// order and in full.
     fn resumed(&mut self, _applied: u64) {}
 
+    /// Called for the empty entry with which a leader begins its term.
+    fn elected(&mut self, _index: u64) {}
+
     /// Returns keys of the keyspace that [`Machine::apply`] will probably read for this command, and whose values are small. If the
     /// disk is slow, they are read ahead, and together.
     fn keys_to_read(&self, _command: &[u8]) -> Vec<Bytes> {

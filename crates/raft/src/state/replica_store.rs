@@ -99,6 +99,7 @@ pub struct Store {
     files: Arc<dyn disk::Files>,
     checkpoint_path: PathBuf,
     /// Whether the engine may have lost the effects of some entries but kept those of later ones.
+    clean: bool,
     replay: bool,
     committed_file: Arc<CommittedFile>,
     /// The progress of each replica at the last checkpoint before the node started. Contains only replicas that still
@@ -179,6 +180,7 @@ impl Store {
             engine,
             files,
             checkpoint_path,
+            clean,
             replay,
             committed_file: Arc::new(committed_file),
             at_start,
@@ -216,6 +218,11 @@ impl Store {
     /// effects of later entries.
     pub fn is_replay(&self) -> bool {
         self.replay
+    }
+
+    /// Returns whether the last process stopped properly. A copy of a running node's disk never looks like that.
+    pub fn was_clean(&self) -> bool {
+        self.clean
     }
 
     /// Returns the replicas that exist but have not been opened since the node started, in order.

@@ -410,7 +410,10 @@ impl StateMachine {
             }
             last = entry;
             replies.push(match &entry.payload {
-                EntryPayload::Blank => Reply::default(),
+                EntryPayload::Blank => {
+                    self.machine.elected(entry.log_id.index);
+                    Reply::default()
+                }
                 EntryPayload::Normal(Command { stamp, bytes, .. }) => {
                     batch.set_time(*stamp);
                     Reply(self.machine.apply(entry.log_id.index, bytes.clone(), &mut batch)?)

@@ -527,6 +527,10 @@ impl rushkv_raft::Machine for Machine {
         self.feed.resume(floor, self.assignments.revision(applied));
     }
 
+    fn elected(&mut self, index: u64) {
+        self.feed.elected(self.assignments.revision(index));
+    }
+
     fn keys_to_read(&self, command: &[u8]) -> Vec<Bytes> {
         if self.summary.large > 0 { Vec::new() } else { replaced_records(command) }
     }

@@ -92,6 +92,10 @@ impl Recorder {
         }
     }
 
+    pub fn elected(&self, revision: u64) {
+        self.ring.iter().for_each(|ring| ring.note_election(revision));
+    }
+
     pub fn wake_readers(&self) {
         self.ring.iter().for_each(|ring| ring.wake_all());
     }

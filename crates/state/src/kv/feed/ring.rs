@@ -28,6 +28,9 @@ const BACKFILL_TIME: Duration = Duration::from_secs(10);
 /// What it costs to skip a change, as a number of returned bytes. Applies wait while a ring is read.
 const SKIP_BYTES: usize = 16;
 
+/// How many elections a ring remembers. Only those between a start and the first lift matter.
+const ELECTIONS_MAX: usize = 32;
+
 /// The memory that the rings of a node share.
 #[derive(Debug, Default)]
 pub struct FeedMemory {
@@ -127,6 +130,8 @@ struct State {
     bytes: usize,
     backfill_until: Option<Instant>,
     waiters: Vec<Weak<Waiter>>,
+    /// The revisions of the first elections that this process has applied.
+    elections: Vec<u64>,
 }
 
 impl State {
@@ -179,6 +184,18 @@ impl Ring {
         }
         let _ = timeout_at(deadline, waiter.changed.notified()).await;
         waiter.unchanged_until.load(Relaxed)
+    }
+
+    /// Returns whether this is the revision of one of the first elections since the process has started.
+    pub fn is_early_election(&self, revision: u64) -> bool {
+        self.state.lock().elections.contains(&revision)
+    }
+
+    pub(super) fn note_election(&self, revision: u64) {
+        let mut state = self.state.lock();
+        if state.elections.len() < ELECTIONS_MAX {
+            state.elections.push(revision);
+        }
     }
 
     pub(super) fn wake_all(&self) {
