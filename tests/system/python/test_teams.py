@@ -50,6 +50,11 @@ def test_top_names_the_user_the_key_and_the_disk(scratch):
         assert json.loads(seen)["slow_calls"]
         assert "secret/hot" not in seen + other.log() + leader.log()
 
+        leader.kill()
+        partial = ctl("-s", other.socket, "-o", "json", "top", ok=(5,))
+        assert json.loads(partial.stdout)["nodes"]
+        assert f"{leader.name} does not respond" in partial.stderr
+
 
 def test_usage_survives_splits_moves_and_a_failover():
     with SecuredCluster(3, "cluster.partitions=4") as cluster:

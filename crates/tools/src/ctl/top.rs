@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
+use super::health;
 use crate::terminal::table::{self, Column, column};
 use crate::terminal::{Cell, Fault, Format, Outcome, Printer, text};
 use rushkv_client::Client;
@@ -20,6 +21,7 @@ pub const HELP: &str = "Examples:
 
 On a terminal, the tables are drawn again every 2 s. Rates are means over the last 10 s.
 Those of keys and partitions are estimated from one call in 32. A call counts for the node that received it.
+If a node does not respond, its calls are missing, and the command exits with 5.
 A key that you may not read is shown as (hidden); the rule 'read *' shows all.
 
 A call is slow from 100 ms on, and is listed for up to 5 minutes. Its milliseconds went into:
@@ -67,6 +69,7 @@ pub(super) async fn run(args: Args, client: &Client, printer: &mut Printer) -> O
             printer.data(CLEAR_SCREEN.as_bytes())?;
             printer.line(&format!("{}; means over 10 s; Ctrl-C ends", text::time(text::unix_ms())))?;
         }
+        let is_complete = latest.as_ref().is_ok_and(|top| top.nodes.iter().all(|node| node.is_reachable));
         match latest {
             Ok(top) => print(top, args.rows, printer)?,
             // Operators watch this during outages.
@@ -77,7 +80,7 @@ pub(super) async fn run(args: Args, client: &Client, printer: &mut Printer) -> O
             Err(error) => return Err(error.into()),
         }
         if !repeats {
-            return Ok(0);
+            return Ok(health::exit(is_complete));
         }
         tokio::time::sleep(INTERVAL).await;
         latest = client.top().await;
