@@ -231,7 +231,8 @@ teams: teams::TeamGauges::register(registry)?,
         set(&self.expiring_keys, replicas.iter().map(|(_, replica)| replica.totals.expiring_keys()).sum());
         set(&self.data_bytes, replicas.iter().map(|(_, replica)| replica.totals.bytes()).sum());
         set(&self.replicas, data.len() as u64);
-        set(&self.leaders, data.iter().filter(|(_, status)| status.role == Role::Leader).count() as u64);
+        let leads = |status: &Status| status.role == Role::Leader && status.live_leader().is_some();
+        set(&self.leaders, data.iter().filter(|(_, status)| leads(status)).count() as u64);
         set(&self.partitions_without_leader, node.status.partitions_without_leader().len() as u64);
         set(&self.degraded, node.status.degraded_partitions().len() as u64);
         set(&self.disk_reserve, node.replicas.disk.reserve_bytes);
@@ -318,7 +319,15 @@ fn export_identity(
 /// A new leader has no information about the other replicas yet, and a replica that was just added has not responded
 /// yet. Replicas count as lagging or silent only if this is still the case after [`SILENT_MAX`].
 #[derive(Debug, Default)]
-struct Followers(HashMap<(LogKey, ReplicaId), (u64, Instant)>);
+struct Followers(HashMap<(LogKey, ReplicaId), FirstSeen>);
+
+/// When a follower was first seen in a term, and how many entries were committed by then.
+#[derive(Debug, Clone, Copy)]
+struct FirstSeen {
+    term: u64,
+    at: Instant,
+    committed: u64,
+}
 
 impl Followers {
     /// Returns the largest lag in entries, and the number of silent replicas.
@@ -328,16 +337,18 @@ impl Followers {
         for (key, status) in led {
             for (replica, matched) in &status.matched {
                 let id = (key, *replica);
-                let since = match known.get(&id) {
-                    Some((term, since)) if *term == status.term => *since,
-                    _ => now,
-                };
-                self.0.insert(id, (status.term, since));
-                let watched = now.saturating_duration_since(since);
-                if *matched > 0 || watched > SILENT_MAX {
+                let committed = status.committed.map_or(0, |committed| committed.index);
+                let first = known.get(&id).copied().filter(|first| first.term == status.term);
+                let first = first.unwrap_or(FirstSeen { term: status.term, at: now, committed });
+                self.0.insert(id, first);
+                let watched = now.saturating_duration_since(first.at);
+                let answered = status.answered.iter().find(|(id, _)| id == replica).map(|(_, ago)| *ago);
+                if *matched == 0 && answered.is_none() {
+                    // It may have all earlier entries.
+                    lag = lag.max(committed.saturating_sub(first.committed));
+                } else if *matched > 0 || watched > SILENT_MAX {
                     lag = lag.max(missing_entries(status, *replica));
                 }
-                let answered = status.answered.iter().find(|(id, _)| id == replica).map(|(_, ago)| *ago);
                 silent += u64::from(answered.unwrap_or(watched) > SILENT_MAX);
             }
         }
@@ -446,9 +457,15 @@ mod tests {
         };
         assert_eq!(look(1, 0), (0, 0));
         assert_eq!(look(1, 2), (0, 0));
-        assert_eq!(look(1, 3), (100, 1));
+        assert_eq!(look(1, 3), (0, 1));
         assert_eq!(look(2, 4), (0, 0), "the term has changed");
-        assert_eq!(look(2, 7), (100, 1));
+        assert_eq!(look(2, 7), (0, 1));
+        let later = start + Duration::from_secs(8);
+        let committed = Some(LogId { term: 2, index: 110 });
+        let absent = Status { committed, ..leader(2, (110, Some(9)), (0, None)) };
+        assert_eq!(followers.observe([(key(1), &absent)].into_iter(), later), (10, 1));
+        let empty = Status { committed, ..leader(2, (110, Some(9)), (0, Some(9))) };
+        assert_eq!(followers.observe([(key(1), &empty)].into_iter(), later), (110, 0));
         assert_eq!(followers.observe(std::iter::empty(), start), (0, 0));
         assert!(followers.0.is_empty(), "groups that the node no longer leads are forgotten");
     }

@@ -134,6 +134,16 @@ impl Grpc {
         {
             access_denied.with_label_values(&[reason]);
         }
+        let refused = registry.counter_vec(
+            "rushkv_grpc_connections_refused_total",
+            "Connections that the node closed: over a limit, idle, with the wrong protocol, or without a valid token.",
+            &["reason"],
+        )?;
+        for reason in
+            ["limit", "handshake_limit", "silent", "unread", "plaintext", "tls", "not_http", "no_token"]
+        {
+            refused.with_label_values(&[reason]);
+        }
 
         let failures = registry.counter_vec(
             "rushkv_grpc_failures_total",
@@ -167,10 +177,7 @@ impl Grpc {
 failed_scans: failures(Kind::Scan),
             in_flight: registry.gauge("rushkv_grpc_requests_in_flight", "gRPC requests in flight.")?,
             connections: registry.gauge("rushkv_grpc_connections", "Open connections to the gRPC port.")?,
-            refused: registry.counter_vec("rushkv_grpc_connections_refused_total",
-                "Connections that the node closed: over a limit, idle, with the wrong protocol, or without a valid token.",
-            &["reason"],
-        )?,
+            refused,
             access_denied,
             answer_bytes: registry.gauge(
             "rushkv_grpc_response_buffer_bytes",

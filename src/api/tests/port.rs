@@ -138,7 +138,7 @@ async fn connections_over_the_limit_are_closed_immediately() {
     let mut third = TcpStream::connect(server.address).await.unwrap();
     third.write_all(PREFACE).await.unwrap();
     assert_eq!(closed(third).await, b"");
-    server.eventually(&["refused_total{", "limit"], 1.0).await;
+    server.eventually(&["refused_total{", "\"limit"], 1.0).await;
     drop(second);
     server.eventually(&["rushkv_grpc_connections "], 1.0).await;
     server.kv().await.put(put("k", "v")).await.unwrap();

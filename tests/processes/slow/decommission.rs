@@ -83,6 +83,27 @@ async fn removed_node_reports_its_removal() {
     cluster.wait_for_members(0, &["node1", "node2", "node3"], |replicas| replicas == 8).await;
 }
 
+/// A replica that has moved away hears from no leader until it is destroyed.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_leader_is_missing_at_the_end_of_a_move() {
+    let mut cluster = Cluster::start(4, "fjall").await;
+    cluster.wait_until_serving().await;
+    let mut client = ClusterClient::new(cluster.nodes[0].channel());
+    client.leave(LeaveRequest { node: "node4".into() }).await.unwrap();
+    let sample = async {
+        loop {
+            let problems = info(cluster.nodes[0].channel()).await.unwrap().problems;
+            if let Some(found) = problems.into_iter().find(|one| one.reason == "PARTITION_WITHOUT_LEADER") {
+                break found;
+            }
+        }
+    };
+    tokio::select! {
+        () = cluster.wait_for_members(0, &["node1", "node2", "node3"], |replicas| replicas == 8) => {}
+        problem = sample => panic!("{problem:?}\n{}", cluster.logs()),
+    }
+}
+
 /// A change can't be planned without a leader of group 0. It must not take effect when the leader returns.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leave_without_a_leader_does_not_happen() {
