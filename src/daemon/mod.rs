@@ -282,7 +282,7 @@ async fn serve(
         // `connections_max` sets aside descriptors for incomplete handshakes: one for every four connections. This
         // limit applies per gRPC port, so split those descriptors equally among the ports.
         handshakes_max: limits::HANDSHAKES_MAX.min(connections_max / 4 / grpc_ports),
-        stream_bytes_max: options.memory.request_bytes_max / 2,
+        stream_bytes_max: options.memory.stream_bytes_max,
         request_bytes_max: options.memory.request_bytes_max,
         response_bytes_max: options.memory.response_bytes_max,
         drain: servers::DRAIN,

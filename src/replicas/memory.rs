@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::limits::{REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, SCANS_MAX};
+use crate::limits::{REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, SCANS_MAX, STREAM_BYTES_MAX};
 use crate::{os, storage, transport};
 
 const MIB: u64 = 1024 * 1024;
@@ -16,9 +16,9 @@ pub const TOTAL_BYTES_MIN: u64 = 128 * MIB;
 /// The total that "auto" chooses on small machines. Below it, a node saves memory at the expense of speed.
 pub const NORMAL_BYTES: u64 = 256 * MIB;
 
-/// Added to the limit for requests, so that a node with the minimum memory accepts 15 of the largest values from one
-/// connection. Another node may forward the calls of all its clients over a single connection.
-const REQUEST_BYTES_ADDED: u64 = 16 * MIB;
+/// The least limit for requests, and for responses. With it, a node accepts 12 of the largest values from one connection.
+/// Another node may forward the calls of all its clients over a single connection.
+const REQUEST_BYTES_MIN: u64 = 64 * MIB;
 
 /// The memory that a replica needs besides its records. An idle one has 120 KiB.
 const REPLICA_BYTES: u64 = 160 * 1024;
@@ -72,6 +72,8 @@ pub struct Memory {
     pub request_bytes_max: usize,
     /// Maximum total size of the responses that clients have not read yet.
     pub response_bytes_max: usize,
+    /// Maximum total size of the endless streams.
+    pub stream_bytes_max: usize,
     /// Maximum number of pages that scans collect. Each holds one from every node, which no other share covers.
     pub scans_max: usize,
     /// The [budget](crate::budget::work) for reads and writes that cost more than their requests.
@@ -98,7 +100,7 @@ impl Memory {
         // the allocator needs up to a fifth more than the size of the cached data.
         let feed_bytes = (reduced / 16).clamp(6 * MIB, 256 * MIB);
         let cache_bytes = reduced / 4 + total.saturating_sub(1024 * MIB) / 2 - feed_bytes;
-        let request_bytes = reduced.saturating_add(REQUEST_BYTES_ADDED) as usize;
+        let request_bytes = (total / 4).max(REQUEST_BYTES_MIN) as usize;
         let queue_bytes = share(16, 32) as usize;
         let transport = transport::Options::default();
         Memory {
@@ -121,6 +123,7 @@ impl Memory {
             },
             request_bytes_max: REQUEST_BYTES_MAX.min(request_bytes),
             response_bytes_max: RESPONSE_BYTES_MAX.min(request_bytes),
+            stream_bytes_max: STREAM_BYTES_MAX.min((reduced + 16 * MIB) as usize / 2),
             scans_max: SCANS_MAX.min((reduced / MIB) as usize),
             work_bytes: share(4, 128) as usize,
             snapshot_bytes: (reduced / 8) as usize,
@@ -259,7 +262,7 @@ mod tests {
     #[test]
     fn a_connection_has_room_for_many_of_the_largest_values() {
         use crate::limits::VALUE_BYTES_MAX;
-        for (total, values) in [(TOTAL_BYTES_MIN, 15), (NORMAL_BYTES, 48)] {
+        for (total, values) in [(TOTAL_BYTES_MIN, 12), (1024 * MIB, 48)] {
             let Memory { request_bytes_max, response_bytes_max, .. } = Memory::of(total);
             // If no other connection has requests in flight, a connection gets a fifth of the limit.
             assert!(request_bytes_max / 5 >= values * VALUE_BYTES_MAX, "{request_bytes_max}");

@@ -7,6 +7,7 @@ import os
 import pathlib
 import re
 import shlex
+import subprocess
 import tempfile
 import time
 from collections.abc import Callable
@@ -148,3 +149,31 @@ def test_copying_all_data_stays_within_the_setting(
         check_peak(cluster, "backup", lambda: cluster.ctl("backup", "create", "--no-key", backup))
     with Cluster(1, *settings, program=program) as cluster:
         check_peak(cluster, "restore", lambda: cluster.ctl("restore", "--no-key", backup))
+
+
+@pytest.mark.parametrize("engine", ["fjall", "sled"])
+def test_a_flood_of_the_largest_values_stays_within_the_setting(program: pathlib.Path, engine: str) -> None:
+    with Cluster(1, f"storage.engine={engine}", "cluster.partitions=64", program=program) as cluster:
+        cli = [str(binary("rushkv-cli")), "--server", cluster.nodes[0].address, "--timeout=60s"]
+
+        def flood(*words: str) -> Callable[[], object]:
+            size = ["--clients=256", "--connections=16", "--value-size=1000000", "--keys=200", "--duration=4s"]
+            return lambda: run([*cli, "bench", *words, *size, "--prefix=large/"], timeout=300)
+
+        def transactions() -> None:
+            gets = [f"--then=get {number}" for number in range(3)]
+            for _ in range(5):
+                subprocess.run([*cli, "txn", *gets, "--then=incr count"], stdout=subprocess.DEVNULL, check=True)
+
+        check_peak(cluster, "puts", flood("put"))
+        check_peak(cluster, "puts and gets", flood("mixed"))
+        check_peak(cluster, "batches", flood("batch", "--records=3"))
+        for number in range(3):
+            run([*cli, "put", str(number), "--value-file=-"], stdin="x" * 1_000_000)
+        check_peak(cluster, "transactions", *[transactions] * 48)
+        with contextlib.ExitStack() as stack:
+            # Nobody reads what these print.
+            for _ in range(32):
+                watch = stack.enter_context(subprocess.Popen([*cli, "watch", "large/"], stdout=subprocess.PIPE))
+                stack.callback(watch.kill)
+            check_peak(cluster, "watches", flood("put"))
