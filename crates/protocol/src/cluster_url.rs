@@ -65,7 +65,8 @@ impl FromStr for ClusterUrl {
             None => (None, authority),
         };
         let parse = |address: &str| HostPort::parse(&address.replace("%25", "%"), Some(PORT_DEFAULT));
-        let addresses: Result<Vec<HostPort>, _> = addresses.split(',').map(parse).collect();
+        let addresses = addresses.trim_end().strip_suffix(',').unwrap_or(addresses);
+        let addresses: Result<Vec<HostPort>, _> = addresses.split(',').map(str::trim).map(parse).collect();
         let ca_hash = match query {
             "" => None,
             _ => Some(decode("ca=", query).ok_or(Invalid("has an invalid CA hash"))?),
