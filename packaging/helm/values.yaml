@@ -1,6 +1,9 @@
 # docs/operations/kubernetes.md shows how to install this chart.
+#
+# A switch is true, on, yes or 1, or false, off, no or 0, with or without quotes. Put tags, labels and annotations in quotes if they look
+# like numbers or switches, because YAML reads 1.10 as 1.1.
 
-# For the condition of an application's chart that depends on this one. This chart does not read it.
+# For the condition of an application's chart that depends on this one. This chart does not read it. Helm needs it without quotes.
 enabled: true
 
 # The name of the StatefulSet, and the start of all other names, written NAME below. The default is the name of the release. As a
@@ -30,7 +33,9 @@ bootstrap: true
 
 # The volume of each node. To grow the volumes later, edit their claims instead of this value. The chart never deletes a volume.
 storage:
+  # Such as 10Gi or 10GiB. As everywhere in Kubernetes, 10G is decimal.
   size: 10Gi
+  # Empty for the default class, or "-" for volumes without a class.
   className: ""
   annotations: {}
 
@@ -77,7 +82,7 @@ topologySpreadConstraints:
   - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, nodeTaintsPolicy: Honor}
 # A pod waits up to 110 s until the cluster can do without it, and a clean stop takes up to 50 s.
 terminationGracePeriodSeconds: 160
-# Further variables in the form of Kubernetes, for those that need valueFrom.
+# Further variables in the form of Kubernetes, for those that need valueFrom. They replace variables of the same name.
 extraEnv: []
 initContainers: []
 extraContainers: []
@@ -105,7 +110,7 @@ networkPolicy:
   # For the metrics. Add Prometheus here.
   metrics: []
 
-# Variables for the nodes, with their values in quotes. See docs/reference/configuration.md. RUSHKV__TLS__NAMES adds to the names of the
+# Variables for the nodes. See docs/reference/configuration.md. RUSHKV__TLS__NAMES adds to the names of the
 # Services. Those that start with RUSHKV__CLUSTER__ matter only for a new cluster; later, use rushkvctl cluster set.
 env: {}
 

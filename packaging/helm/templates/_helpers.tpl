@@ -63,7 +63,7 @@ annotations: {{ toJson . }}
 
 {{/* Empty if the pods use the default account of their namespace. */}}
 {{- define "rushkv.serviceAccount" -}}
-{{ .Values.serviceAccount.name | default (ternary (include "rushkv.fullname" .) "" .Values.serviceAccount.create) }}
+{{ .Values.serviceAccount.name | default (ternary (include "rushkv.fullname" .) "" (not (empty .Values.serviceAccount.create))) }}
 {{- end }}
 
 {{/* What all pods have in common. By default, it meets the pod security level "restricted". */}}
@@ -93,12 +93,21 @@ enableServiceLinks: false
 {{- end }}
 {{- end }}
 
+{{/* A string or a list of strings in TOML. JSON has the same escapes, but leaves in control characters that TOML and YAML don't accept. */}}
+{{- define "rushkv.toml" -}}
+{{- $text := toJson . }}
+{{- range untilStep 127 160 1 }}
+  {{- $text = replace (printf "%c" .) (printf "\\u%04x" .) $text }}
+{{- end }}
+{{- $text }}
+{{- end }}
+
 {{/* What all containers have in common. */}}
 {{- define "rushkv.container" -}}
 {{- $repository := required "set image.repository to the image that you have built from the Dockerfile" .Values.image.repository -}}
 {{- $image := printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion) -}}
 image: {{ list $image .Values.image.digest | compact | join "@" | quote }}
-imagePullPolicy: {{ .Values.image.pullPolicy }}
+imagePullPolicy: {{ .Values.image.pullPolicy | quote }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- with .Values.securityContext }}
 securityContext: {{ toJson . }}

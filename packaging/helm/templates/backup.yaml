@@ -1,3 +1,4 @@
+{{- include "rushkv.cleanValues" . }}
 {{- $name := include "rushkv.fullname" . }}
 {{- with .Values.backup }}
 {{- if or .url .restore }}
@@ -30,16 +31,16 @@ spec:
           env:
             - {name: RUSHKV_SERVER, value: "{{ include "rushkv.domain" $ }}:8080"}
           {{- else }}
-          command: [rushkvctl, backup, run, {{ .url | quote }}, --keep={{ .keep }}]
+          command: [rushkvctl, backup, run, {{ .url | quote }}, {{ print "--keep=" .keep | quote }}]
           env:
             - name: RUSHKV_URL
               valueFrom:
-                secretKeyRef: {name: {{ include "rushkv.userSecret" (list $ "backup") }}, key: backup.url}
+                secretKeyRef: {name: {{ include "rushkv.userSecret" (list $ "backup") | quote }}, key: backup.url}
           {{- end }}
             - {name: RUSHKV_BACKUP_KEY_FILE, value: /secrets/backup/backup.key}
           {{- with .envSecret }}
           envFrom:
-            - secretRef: {name: {{ . }}}
+            - secretRef: {name: {{ . | quote }}}
           {{- end }}
           resources:
             requests: {cpu: 100m, memory: 128Mi}
@@ -55,15 +56,15 @@ spec:
       volumes:
         - name: key
           secret:
-            secretName: {{ $.Values.secrets.backupKey | default (printf "%s-backup-key" $name) }}
+            secretName: {{ $.Values.secrets.backupKey | default (printf "%s-backup-key" $name) | quote }}
             defaultMode: 0440
         {{- if .restore }}
         - name: cluster
-          secret: {secretName: {{ include "rushkv.clusterSecret" $ }}, defaultMode: 0440}
+          secret: {secretName: {{ include "rushkv.clusterSecret" $ | quote }}, defaultMode: 0440}
         {{- end }}
         {{- with .claim }}
         - name: target
-          persistentVolumeClaim: {claimName: {{ . }}}
+          persistentVolumeClaim: {claimName: {{ . | quote }}}
         {{- end }}
 {{- end }}
 {{- end }}

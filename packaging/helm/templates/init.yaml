@@ -1,3 +1,4 @@
+{{- include "rushkv.cleanValues" . }}
 {{- /*
 Only `helm install` creates a cluster. Argo CD renders each sync as an installation, too, but its `lookup` finds nothing, not
 even an empty list. A cluster that awaits a restore needs no job.
@@ -41,5 +42,5 @@ spec:
             - {name: cluster, mountPath: /secrets/cluster, readOnly: true}
       volumes:
         - name: cluster
-          secret: {secretName: {{ include "rushkv.clusterSecret" . }}, defaultMode: 0440}
+          secret: {secretName: {{ include "rushkv.clusterSecret" . | quote }}, defaultMode: 0440}
 {{- end }}

@@ -1,8 +1,9 @@
+{{- include "rushkv.cleanValues" . }}
 {{- if .Values.networkPolicy.enabled }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ include "rushkv.fullname" . }}
+  name: {{ include "rushkv.fullname" . | quote }}
   namespace: {{ .Release.Namespace | quote }}
   labels: {{ include "rushkv.labels" (list . "node" dict) }}
 spec:

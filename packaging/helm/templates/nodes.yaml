@@ -1,3 +1,4 @@
+{{- include "rushkv.cleanValues" . }}
 {{- $name := include "rushkv.fullname" . }}
 {{- $service := printf "%s.%s" $name .Release.Namespace }}
 {{- $domain := include "rushkv.domain" . }}
@@ -20,6 +21,21 @@
 {{- $names := list $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) $domain }}
 {{- $names = append $names (printf "$(POD_NAME).%s.%s" $domain .Values.clusterDomain) }}
 {{- $_ := set $env "RUSHKV__TLS__NAMES" (append $names $ownEnv.RUSHKV__TLS__NAMES | compact | join ",") }}
+{{- /* Kubernetes 1.35 and newer copy the label for the zone from the host. Without it, the zone is empty. */}}
+{{- $variables := dict }}
+{{- range $variable, $field := dict "POD_NAME" "metadata.name" "POD_ZONE" "metadata.labels['topology.kubernetes.io/zone']" }}
+  {{- $_ := set $variables $variable (dict "name" $variable "valueFrom" (dict "fieldRef" (dict "fieldPath" $field))) }}
+{{- end }}
+{{- /* A server-side apply refuses a name that occurs twice, so the last one wins. A variable can only refer to earlier ones. */}}
+{{- $order := keys $env | sortAlpha }}
+{{- range $variable, $value := $env }}
+  {{- $_ := set $variables $variable (dict "name" $variable "value" $value) }}
+{{- end }}
+{{- range .Values.extraEnv }}
+  {{- $_ := set $variables .name . }}
+  {{- $order = append (without $order .name) .name }}
+{{- end }}
+{{- $order = concat (list "POD_NAME" "POD_ZONE") $order | uniq }}
 # These settings matter only when a node starts. They are not in the pod template, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
@@ -36,7 +52,7 @@ data:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   namespace: {{ .Release.Namespace | quote }}
   labels: {{ include "rushkv.labels" (list . "node" dict) }}
 spec:
@@ -72,16 +88,8 @@ spec:
           envFrom:
             - configMapRef: {name: {{ $name }}-peers}
           env:
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            # Kubernetes 1.35 and newer copy this label from the host. Without it, the zone is empty.
-            - name: POD_ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            {{- range $variable, $value := $env }}
-            - {name: {{ $variable }}, value: {{ $value | quote }}}
-            {{- end }}
-            {{- range .Values.extraEnv }}
-            - {{ toJson . }}
+            {{- range $order }}
+            - {{ get $variables . | toJson }}
             {{- end }}
           ports:
             - {name: api, containerPort: 8080}
@@ -125,7 +133,7 @@ spec:
         {{- end }}
       volumes:
         - name: cluster
-          secret: {secretName: {{ include "rushkv.clusterSecret" . }}, defaultMode: 0440}
+          secret: {secretName: {{ include "rushkv.clusterSecret" . | quote }}, defaultMode: 0440}
         {{- range .Values.extraVolumes }}
         - {{ toJson . }}
         {{- end }}
@@ -139,16 +147,16 @@ spec:
         {{- end }}
       spec:
         accessModes: [ReadWriteOnce]
-        resources: {requests: {storage: {{ .Values.storage.size }}}}
+        resources: {requests: {storage: {{ required "set storage.size, such as 10Gi" .Values.storage.size | quote }}}}
         {{- with .Values.storage.className }}
-        storageClassName: {{ . }}
+        storageClassName: {{ ternary "" . (eq . "-") | quote }}
         {{- end }}
 {{- if .Values.podDisruptionBudget.enabled }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   namespace: {{ .Release.Namespace | quote }}
   labels: {{ include "rushkv.labels" (list . "node" dict) }}
 spec:

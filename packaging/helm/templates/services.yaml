@@ -1,3 +1,4 @@
+{{- include "rushkv.cleanValues" . }}
 {{- $name := include "rushkv.fullname" . }}
 # Gives each pod a name. Nodes need each other to become ready, so it also lists those that are not. The client libraries skip these.
 apiVersion: v1
@@ -19,7 +20,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   namespace: {{ .Release.Namespace | quote }}
   labels: {{ include "rushkv.labels" (list . "api" .Values.service.labels) }}
   {{- with .Values.service.annotations }}
@@ -36,7 +37,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   namespace: {{ .Release.Namespace | quote }}
   labels: {{ include "rushkv.labels" (list . "node" .Values.serviceMonitor.labels) }}
 spec:
@@ -49,9 +50,9 @@ spec:
       tlsConfig:
         serverName: {{ include "rushkv.domain" . }}
         ca:
-          secret: {name: {{ include "rushkv.clientsSecret" . }}, key: ca.pem}
+          secret: {name: {{ include "rushkv.clientsSecret" . | quote }}, key: ca.pem}
       authorization:
-        credentials: {name: {{ include "rushkv.userSecret" (list . "prometheus") }}, key: prometheus.token}
+        credentials: {name: {{ include "rushkv.userSecret" (list . "prometheus") | quote }}, key: prometheus.token}
       relabelings:
         # The alert rules expect a job per cluster whose name starts with rushkv, and instances that outlast a restart.
         - {targetLabel: job, replacement: rushkv-{{ .Release.Namespace }}-{{ $name }}}

@@ -1,3 +1,4 @@
+{{- include "rushkv.cleanValues" . }}
 {{- $name := include "rushkv.fullname" . }}
 {{- $users := .Values.users | default list }}
 {{- $names := list }}
@@ -30,13 +31,13 @@ data:
       {{- $files = append $files (printf "/secrets/tokens/%s/%s" $secret .) }}
     {{- end }}
     [users.{{ toJson .name }}]
-    allow = {{ toJson .allow }}
+    allow = {{ include "rushkv.toml" .allow }}
     token_files = {{ toJson $files }}
     {{- end }}
     {{- with .Values.quotas }}
     [quotas]
     {{- range $prefix, $limit := . }}
-    {{ toJson $prefix }} = {{ toJson $limit }}
+    {{ include "rushkv.toml" $prefix }} = {{ toJson $limit }}
     {{- end }}
     {{- end }}
 {{- /* Without nodes, the job could only fail. A restore brings its own users. */}}
@@ -80,13 +81,13 @@ spec:
             - {name: users, mountPath: /users, readOnly: true}
             - {name: cluster, mountPath: /secrets/cluster, readOnly: true}
             {{- range $number, $secret := $secrets }}
-            - {name: tokens-{{ $number }}, mountPath: /secrets/tokens/{{ $secret }}, readOnly: true}
+            - {name: tokens-{{ $number }}, mountPath: {{ print "/secrets/tokens/" $secret | quote }}, readOnly: true}
             {{- end }}
       volumes:
         - name: users
           configMap: {name: {{ $name }}-users}
         - name: cluster
-          secret: {secretName: {{ include "rushkv.clusterSecret" . }}, defaultMode: 0440}
+          secret: {secretName: {{ include "rushkv.clusterSecret" . | quote }}, defaultMode: 0440}
         {{- range $number, $secret := $secrets }}
         - name: tokens-{{ $number }}
           secret: {secretName: {{ $secret | quote }}, defaultMode: 0440}

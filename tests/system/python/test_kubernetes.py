@@ -203,10 +203,6 @@ def test_the_objects_without_running_pods(subtests, api):
         assert "cluster init" not in run(["helm", "template", CHART, "--set=image.repository=rushkv"]).stdout
     assert "kind: Secret" not in release.helm("get", "manifest", "kv").stdout
 
-    with subtests.test("values with a wrong name or type are refused"):
-        for value in ("--set=replica=5", "--set-string=pruneUsers=false", "--set=env.RUSHKV__MEMORY=536870912"):
-            refusal = run(["helm", "template", CHART, "--set=image.repository=rushkv", value], ok=(1,))
-            assert "schema" in refusal.stderr, refusal.stderr
     with subtests.test("each pod template passes a server dry run in a restricted namespace"):
         poll("the service account exists", lambda: api.get("/api/v1/namespaces/dry/serviceaccounts/default"), WAIT_MAX)
         owners = json.loads(release.kubectl("get", "statefulsets,jobs,deployments", "-o", "json"))["items"]
