@@ -9,16 +9,23 @@ fail() {
     echo "run_cluster.sh: $1" >&2
     exit 2
 }
-count=${NODES:-3}
-case $count in [1-9] | 1[0-6]) ;; *) fail "NODES is $count; use a number from 1 to 16" ;; esac
-case ${SECURE:-0} in
-    0) dir=data/cluster host=localhost scheme=http secret= ;;
+# Prints $1 in lower case and without the white space around it, or $2 if it is blank.
+setting() {
+    local text
+    text=$(printf %s "$1" | tr '[:upper:]' '[:lower:]' | sed 's/^[[:space:]]*//; s/[[:space:]]*$//')
+    printf %s "${text:-$2}"
+}
+quote() { printf "'%s'" "$(printf %s "$1" | sed "s/'/'\\\\''/g")"; }
+count=$(setting "${NODES:-}" 3)
+case $count in [1-9] | 1[0-6]) ;; *) fail "NODES is $(printf %q "$NODES"); use a number from 1 to 16" ;; esac
+case $(setting "${SECURE:-}" 0) in
+    0 | false | off | no) dir=data/cluster host=localhost scheme=http secret= ;;
     # Generated gRPC clients accept a list of IP addresses, but not of names.
-    1) dir=data/secure-cluster host=127.0.0.1 scheme=https secret=data/secure-cluster/cluster.secret ;;
-    *) fail "SECURE is $SECURE; use 0 or 1" ;;
+    1 | true | on | yes) dir=data/secure-cluster host=127.0.0.1 scheme=https secret=data/secure-cluster/cluster.secret ;;
+    *) fail "SECURE is $(printf %q "$SECURE"); use 0 or 1" ;;
 esac
 [ ! -d "$dir/node$((count + 1))" ] || fail "the cluster in $dir has more than $count nodes; raise NODES, delete the directories of those that have left, or delete $dir to start without data"
-make --no-print-directory build MODE="${MODE:-dev}"
+make --no-print-directory build MODE="$(setting "${MODE:-}" dev)"
 mkdir -p "$dir"
 # These may be left over from another cluster.
 unset RUSHKV_URL RUSHKV_CA_FILE RUSHKV_TOKEN_FILE
@@ -91,10 +98,12 @@ if [ -n "$secret" ]; then
         user=$(ctl -o json user add demo --allow 'read,write *' --allow monitor,admin) || stop 1
         (umask 077 && echo "$user" | grep -o 'rushkv-token-[0-9a-f]*' | head -n 1 >"$dir/token")
     fi
-    variables="$variables RUSHKV_CA_FILE='$PWD/$dir/ca.pem' RUSHKV_TOKEN_FILE='$PWD/$dir/token'"
+    variables="$variables RUSHKV_CA_FILE=$(quote "$PWD/$dir/ca.pem") RUSHKV_TOKEN_FILE=$(quote "$PWD/$dir/token")"
 fi
 echo "To use all nodes, run this in another terminal:" >&2
-[ -n "$secret" ] || variables="$variables; unset RUSHKV_CA_FILE RUSHKV_TOKEN_FILE"
+# RUSHKV_URL would take precedence.
+variables="$variables; unset RUSHKV_URL"
+[ -n "$secret" ] || variables="$variables RUSHKV_CA_FILE RUSHKV_TOKEN_FILE"
 echo "export $variables"
 echo "The console is at $scheme://localhost:8080/${secret:+ and needs the token in $dir/token}" >&2
 echo "the cluster is ready; its logs and process ids are in $dir; press Ctrl-C to stop it" >&2
