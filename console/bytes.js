@@ -26,15 +26,20 @@ export function fromHex(text) {
   return digits.replace(/../g, byteOf);
 }
 
-/** Shows a key. Invisible characters and other bytes become \xNN, so that they can't disguise it. */
-export function show(bytes) {
-  const escape = (part) => part.replace(/./gs, (byte) => `\\x${hex(byte)}`);
-  const text = toText(bytes)?.replace(/\p{C}|\\(?=x)|[^\S ]|^ | $/gu, (it) => escape(fromText(it)));
-  return text ?? bytes.replace(/[^!-~]|\\(?=x)/g, escape);
+/** Returns undefined unless the bytes are UTF-8, and a reader can see each character. */
+export function toVisibleText(bytes) {
+  const text = toText(bytes);
+  return /\p{C}|[^\S ]|^ | $/u.test(text) ? undefined : text;
 }
 
-/** The inverse of `show`. */
-export const parse = (text) => fromText(text).replace(/\\x([0-9a-f]{2})/gi, (_, digits) => byteOf(digits));
+/** Turns any key into text. Invisible characters and other bytes become \xNN, so that they can't disguise it. */
+export function toEscaped(bytes) {
+  const escape = (part) => part.replace(/./gs, (byte) => `\\x${hex(byte)}`);
+  const text = toText(bytes)?.replace(/\p{C}|\\(?=x)|[^\S ]|^ | $/gu, (it) => escape(fromText(it)));
+  return text ?? bytes.replace(/[^ -~]|\\(?=x)|^ | $/g, escape);
+}
+
+export const fromEscaped = (text) => fromText(text).replace(/\\x([0-9a-f]{2})/gi, (_, digits) => byteOf(digits));
 
 /** Returns the first key after all keys with this prefix, or "" if there is none. */
 export function prefixEnd(prefix) {

@@ -1,4 +1,5 @@
-// Formats numbers for people. The administrative calls return 64-bit integers as strings.
+// Formats numbers and commands for people. The administrative calls return 64-bit integers as strings.
+// All programs accept the sizes and times that it prints.
 
 export const number = (value) => Number(value).toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
 export const count = (value, noun) => `${number(value)} ${noun}${Number(value) === 1 ? "" : "s"}`;
@@ -8,7 +9,13 @@ export const shorten = (text, max) => (text.length > max ? `${text.slice(0, max)
 
 export function size(bytes) {
   const power = Math.min(4, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
-  return `${number(bytes / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+  return `${number(Math.round(bytes) / 1024 ** power).replaceAll(",", "")} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+/** Quotes each word for a shell. Returns undefined if one has a control character, which would not survive pasting. */
+export function shellWords(...words) {
+  if (words.some((word) => /\p{C}/u.test(word))) return undefined;
+  return words.map((word) => (/^[\w.,:/@+-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`)).join(" ");
 }
 
 export function duration(ms) {

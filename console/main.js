@@ -7,6 +7,7 @@ import { keepSampling, may, needsToken, session, setToken } from "./session.js";
 import { cluster } from "./views/cluster.js";
 import { keys } from "./views/keys.js";
 import { overview } from "./views/overview.js";
+import { discardDrafts } from "./views/record.js";
 import { quotas, top } from "./views/usage.js";
 import { audit, users } from "./views/users.js";
 import { command, input, link, loaded, notice, placeholder, submit } from "./widgets.js";
@@ -58,7 +59,7 @@ function header(current) {
       h("strong.line", h("img", { src: "console/icon.svg", alt: "", width: 24, height: 24 }), "RushKV"),
       h("nav", { "aria-label": "Views" }, VIEWS.filter((view) => view.name || may("monitor")).map(tab)),
       h("span.muted.end", place, overview && ` · ${overview.info.cluster_name}`),
-      sessionStorage.getItem(TOKEN) && h("button", { onclick: () => setToken() }, "Sign out"),
+      sessionStorage.getItem(TOKEN) && h("button", { onclick: () => discardDrafts() && setToken() }, "Sign out"),
     ),
   );
 }

@@ -1,14 +1,19 @@
 // Parts that several views use.
 
-import { show } from "./bytes.js";
+import { fromEscaped, fromText, toEscaped, toText, toVisibleText } from "./bytes.js";
 import { h, keep, update } from "./dom.js";
+import { shorten } from "./format.js";
 import { verdict } from "./problems.js";
-import { may, session } from "./session.js";
+import { may, prefixes, session } from "./session.js";
 
 /** Each tone has a symbol, so that colour is never the only signal. */
 export const SYMBOLS = { good: "✓", warn: "!", bad: "✕", info: "i" };
 
-export const badge = (tone, text) => h(`span.badge.${tone}`, h("span", { "aria-hidden": true }, `${SYMBOLS[tone]} `), text);
+export function badge(tone, text) {
+  if (!SYMBOLS[tone]) throw new Error(`there is no tone ${tone}`);
+  return h(`span.badge.${tone}`, h("span", { "aria-hidden": true }, `${SYMBOLS[tone]} `), text);
+}
+
 export const notice = (tone, ...content) => h(`p.notice.${tone}`, { role: tone === "bad" && "alert" }, content);
 export const placeholder = (title, ...content) => h("div.stack.placeholder", h("h2", title), content);
 export const missing = (right) => h("span.muted", "Needs the right ", h("code", right));
@@ -20,7 +25,41 @@ export function link(view, parameters = {}) {
 }
 
 export const keysLink = ({ prefix = "", from = "", key = "", create }) =>
-  link("keys", { prefix: show(prefix), from: show(from), key: show(key), create });
+  link("keys", { prefix: toEscaped(prefix), from: toEscaped(from), key: toEscaped(key), create });
+
+/** Shows a key from the byte `start` on. Escapes appear only if it needs them, and are marked, so that no other key looks the same. */
+export function keyText(key, { start = 0, max = Infinity } = {}) {
+  // This stands for the earlier part, so that a space at `start` is an inner one.
+  const before = start ? "/" : "";
+  const bytes = before + key.slice(start);
+  const cut = (text) => shorten(text.slice(before.length), max);
+  const visible = toVisibleText(bytes);
+  return visible === undefined ? h("span.escaped", { title: "\\xNN stands for a byte" }, cut(toEscaped(bytes))) : cut(visible);
+}
+
+/** Returns the state of a `keyInput` that starts with these bytes. */
+export function typedKey(bytes) {
+  const hasEscapes = toVisibleText(`/${bytes}/`) === undefined;
+  return { text: hasEscapes ? toEscaped(bytes) : toText(bytes), hasEscapes };
+}
+
+export const bytesOfKey = ({ text, hasEscapes }) => (hasEscapes ? fromEscaped : fromText)(text);
+
+/** Takes a key literally, unless the user turns on escapes. */
+export function keyInput(typed, attributes) {
+  const title = "Read \\xNN as a byte";
+  const onclick = () => update(typed, { hasEscapes: !typed.hasEscapes });
+  return [
+    h("input.key", input(typed, "text", attributes)),
+    h("button", { type: "button", title, "aria-label": title, "aria-pressed": String(typed.hasEscapes), onclick }, "\\xNN"),
+  ];
+}
+
+/** Says where the user may read or write. It suggests no rule, because a key does not show which prefix is meant. */
+export function limitsOf(right) {
+  const own = prefixes(right).map((prefix, at) => [at > 0 && " or ", h("code", keyText(prefix, { max: 60 }))]);
+  return own.length ? h("span.muted", `You may only ${right} keys that start with `, own) : missing(right);
+}
 
 /** The title of a view. Any problem of the cluster stands beside it, on one line, so that nothing below moves. */
 export function heading(title) {
@@ -40,8 +79,9 @@ export function table(label, columns, rows) {
   return h("div.scroll", { role: "group", "aria-label": label, tabindex: 0 }, content);
 }
 
-/** Shows a shell command with a button that copies it. */
+/** Shows a shell command with a button that copies it. Pass each word that is not a constant through `shellWords`. */
 export function command(text) {
+  if (!text) return undefined;
   const state = keep(`command ${text}`, () => ({ label: "Copy" }));
   async function onclick(event) {
     // Pages without TLS have no clipboard, except on localhost.

@@ -101,7 +101,7 @@ function draw({ nodes, partitions }, parameters) {
     h(
       "section.card",
       h("h2", "Moves"),
-      session.areMovesOutdated && h("p", badge("warning", "outdated"), " The moves can't be loaded. This is their last known state."),
+      session.areMovesOutdated && h("p", badge("warn", "outdated"), " The moves can't be loaded. This is their last known state."),
       moves.length ? table("Moves", ["Replica", "Copied", "State"], moves) : h("p.muted", "No replicas are moving."),
     ),
     may("admin") && nodeChange(parameters.action, nodes.find((node) => node.name === parameters.node)),

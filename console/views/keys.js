@@ -1,17 +1,18 @@
 // The keys as a tree, whose levels end with "/" or ":". One branch is open at a time.
 
 import { live, scan, untilChanged } from "../api.js";
-import { field, parse, prefixEnd, show } from "../bytes.js";
+import { field, fromEscaped, prefixEnd } from "../bytes.js";
 import { h, keep } from "../dom.js";
-import { shorten } from "../format.js";
+import { shellWords } from "../format.js";
 import { may, prefixes, session } from "../session.js";
-import { command, forbidden, go, heading, input, keysLink, loaded, missing, placeholder, submit } from "../widgets.js";
+import { bytesOfKey, command, go, heading, keyInput, keyText, keysLink, limitsOf, loaded, missing, placeholder, submit, typedKey } from "../widgets.js";
 import { newRecord, record } from "./record.js";
 
 const PAGE = 50;
 const SCAN_LIMIT = 26;
 const KEY_BYTES_MAX = 4096;
 const DEPTH_MAX = 8;
+const LABEL_MAX = 120;
 const CREDENTIALS = ' --cacert "$RUSHKV_CA_FILE" -H "Authorization: Bearer $(cat "$RUSHKV_TOKEN_FILE")"';
 
 /** Lists a page of children. Each scan starts after the last child, so the size of a branch does not matter. */
@@ -33,21 +34,22 @@ async function children(prefix, from) {
 
 export function emptyStore() {
   const token = location.protocol === "https:" ? CREDENTIALS : "";
+  const url = shellWords(new URL("v1/kv/greeting", location.href).href);
   return placeholder(
     "The store is empty",
     h("p", "Write a first key in a terminal. It appears here immediately."),
-    command(`curl${token} -X PUT ${new URL("v1/kv/greeting", location.href)} -d hello`),
+    command(url && `curl${token} -X PUT ${url} -d hello`),
   );
 }
 
 function entry(symbol, label, place, isCurrent) {
   const attributes = { href: keysLink(place), "aria-current": isCurrent };
-  return h("a", attributes, h("span", { "aria-hidden": true }, symbol), h("span.key", shorten(label, 120)));
+  return h("a", attributes, h("span", { "aria-hidden": true }, symbol), h("span.key", label));
 }
 
 function level(found, { prefix, from, key }) {
   const item = ({ path, isBranch }) => {
-    const label = show(path.slice(prefix.length) || path);
+    const label = keyText(path, { start: path === prefix ? 0 : prefix.length, max: LABEL_MAX });
     const content = isBranch ? entry("▸", label, { prefix: path }) : entry("·", label, { prefix, from, key: path }, path === key);
     return h("li", { key: path }, content);
   };
@@ -64,7 +66,8 @@ function level(found, { prefix, from, key }) {
 function tree(prefix, content) {
   for (const part of [...prefix.matchAll(/[^/:]*[/:]|[^/:]+/g)].slice(-DEPTH_MAX).reverse()) {
     const place = { prefix: prefix.slice(0, part.index + part[0].length) };
-    content = h("ul", h("li", { key: place.prefix }, entry("▾", show(part[0]), place), content));
+    const label = keyText(place.prefix, { start: part.index, max: LABEL_MAX });
+    content = h("ul", h("li", { key: place.prefix }, entry("▾", label, place), content));
   }
   return h("nav.tree", { "aria-label": "Keys" }, entry("▾", "All keys", {}), content);
 }
@@ -79,17 +82,17 @@ function listing({ prefix, from }) {
 
 function details(place, list) {
   if (place.create) return newRecord(place);
-  if (place.key) return may("read", place.key) ? record(place) : forbidden(`read ${show(place.key)}*`);
-  if (!list) return forbidden(`read ${show(place.prefix)}*`);
+  if (place.key ? !may("read", place.key) : !list) return placeholder("You don't have access to this", h("p", limitsOf("read")));
+  if (place.key) return record(place);
   if (list.data?.length === 0 && !place.prefix && !place.from) return emptyStore();
   return placeholder("No key is selected", h("p.muted", "Choose a key to see its value. Both sides update as keys change."));
 }
 
 export function keys({ prefix = "", from = "", key = "", create }) {
-  const place = { prefix: parse(prefix), from: parse(from), key: parse(key), create };
+  const place = { prefix: fromEscaped(prefix), from: fromEscaped(from), key: fromEscaped(key), create };
   const list = listing(place);
-  const search = keep(`search ${prefix}`, () => ({ text: prefix }));
-  const onsubmit = submit(search, async () => go(keysLink({ prefix: parse(search.text) })));
+  const search = keep(`search ${prefix}`, () => typedKey(place.prefix));
+  const onsubmit = submit(search, async () => go(keysLink({ prefix: bytesOfKey(search) })));
   const mayCreate = prefixes("write").length > 0;
   const onclick = () => go(keysLink({ prefix: place.prefix, create: true }));
   return [
@@ -103,7 +106,7 @@ export function keys({ prefix = "", from = "", key = "", create }) {
       "div.browser",
       h(
         "section.card",
-        h("form.line", { onsubmit }, h("input.key", input(search, "text", { "aria-label": "Prefix", placeholder: "Prefix" })), h("button", "Go")),
+        h("form.line", { onsubmit }, keyInput(search, { "aria-label": "Prefix", placeholder: "Prefix" }), h("button", "Go")),
         tree(place.prefix, list && loaded(list, (found) => level(found, place))),
       ),
       h("section.card", details(place, list)),

@@ -2,12 +2,17 @@
 
 import { rpc } from "../api.js";
 import { h, keep, update } from "../dom.js";
-import { count, duration, size } from "../format.js";
+import { count, duration, shellWords, size } from "../format.js";
 import { session } from "../session.js";
 import { command, confirmation, facts, link, notice } from "../widgets.js";
 
 const onclose = () => location.replace(link("cluster"));
-const equivalent = (words) => h("div", { key: "command" }, h("p.muted", "The same in a terminal:"), command(`rushkvctl ${words}`));
+
+function equivalent(group, verb, name) {
+  // Without the two hyphens, such a name would be a flag.
+  const text = shellWords("rushkvctl", group, verb, ...(name.startsWith("-") ? ["--"] : []), name);
+  return text && h("div", { key: "command" }, h("p.muted", "The same in a terminal:"), command(text));
+}
 
 function drain({ name, leader_count }) {
   const blocker = new Map(Object.entries(session.overview.assessments)).get(name)?.must_keep_running.join("; ");
@@ -17,7 +22,7 @@ function drain({ name, leader_count }) {
     h("p", `${name} leads ${count(leader_count, "partition")}. Other nodes take over where they can. No data moves.`),
     h("p", "Until you undrain it, it is not ready for load balancers, and is not replaced while it is down."),
     blocker ? notice("warn", `Don't stop it now: ${blocker}`) : notice("good", "You can then stop it without an outage."),
-    equivalent(`node drain ${name}`),
+    equivalent("node", "drain", name),
   );
 }
 
@@ -26,7 +31,7 @@ function undrain({ name }) {
   return confirmation(
     { title: `Undrain ${name}?`, verb: "Undrain", tone: "info", action, onclose },
     h("p", `${name} can lead partitions again, and is replaced if it fails.`),
-    equivalent(`node undrain ${name}`),
+    equivalent("node", "undrain", name),
   );
 }
 
@@ -56,7 +61,7 @@ function remove({ name }) {
     { title: `Remove ${name}?`, verb: "Remove", tone: "bad", action, onclose },
     h("p", `Its replicas move to other nodes. Then ${name} leaves the cluster for good.`),
     error ? notice("bad", `Not possible: ${error.message}`) : plan ? describe(plan) : h("p.muted", "Planning…"),
-    equivalent(`cluster leave ${name}`),
+    equivalent("cluster", "leave", name),
   );
 }
 

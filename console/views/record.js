@@ -1,11 +1,31 @@
 // Shows, creates, edits and deletes one key. Each write has a precondition: the record that the user has seen.
 
 import { live, read, rpc, write } from "../api.js";
-import { field, fromHex, fromText, parse, show, toHex, toText } from "../bytes.js";
-import { h, keep, update } from "../dom.js";
-import { duration, shorten, size } from "../format.js";
-import { may, session } from "../session.js";
-import { confirmation, facts, failedChange, go, input, keysLink, loaded, missing, notice, placeholder, submit } from "../widgets.js";
+import { field, fromHex, fromText, toHex, toText } from "../bytes.js";
+import { h, keep, redraw, update } from "../dom.js";
+import { duration, size } from "../format.js";
+import { may, prefixes, session } from "../session.js";
+import { bytesOfKey, confirmation, facts, failedChange, go, input, keyInput, keyText, keysLink } from "../widgets.js";
+import { limitsOf, loaded, notice, placeholder, submit, typedKey } from "../widgets.js";
+
+/** The open editors by their keys. One in which the user has typed stays here after its view is gone. */
+const drafts = new Map();
+const NEW_KEY = Symbol("new key");
+const hasChanges = () => [...drafts.values()].some((draft) => draft.isChanged);
+
+addEventListener("beforeunload", (event) => hasChanges() && event.preventDefault());
+
+/** Returns false if the user wants to keep the drafts. */
+export function discardDrafts() {
+  if (hasChanges() && !confirm("Discard the changes that you have not saved?")) return false;
+  drafts.clear();
+  return true;
+}
+
+function draftOf(key) {
+  keep(`draft ${typeof key} ${String(key)}`, (signal) => signal.addEventListener("abort", () => drafts.get(key)?.isChanged || drafts.delete(key)));
+  return drafts.get(key);
+}
 
 /** Indents JSON without converting it, which would round large numbers. Returns undefined for other text. */
 function indent(text) {
@@ -58,18 +78,20 @@ function convert(draft, format) {
 }
 
 /** `draft.etag` identifies the record that the draft replaces, or is undefined if the key must not exist. */
-function editor(draft, key, { saved, cancel }, firstField) {
-  const onsubmit = submit(draft, async () => {
+const save = (draft, key, saved) =>
+  submit(draft, async () => {
     const ttl = draft.ttl.trim();
-    const expiry = ttl === "never" ? {} : ttl ? { ttl } : { keep_ttl: true };
+    const expiry = /^(never|none)$/i.test(ttl) ? {} : ttl ? { ttl } : { keep_ttl: true };
     const precondition = draft.etag ? { etag: draft.etag } : { absent: true };
     await write({ put: { key_base64: btoa(key), value_base64: btoa(bytesOf(draft)), precondition, ...expiry } });
     await saved();
   });
+
+function editor(draft, key, { onsubmit, cancel }, firstField) {
   const hint = draft.etag ? "Unchanged. Or a time such as 30m, or never" : "None. Or a time such as 30m";
   return h(
     "form.stack",
-    { key: "editor", onsubmit },
+    { key: "editor", onsubmit, oninput: () => update(draft, { isChanged: true }) },
     firstField,
     h("label", "Value", h("textarea", input(draft, "value", { rows: 8, autofocus: !firstField }))),
     choices("Format of the input", ["Text", "Hex"], draft.format, () => true, (format) => convert(draft, format)),
@@ -78,18 +100,32 @@ function editor(draft, key, { saved, cancel }, firstField) {
       "div.row",
       h("button.primary", { disabled: !may("write", key) || !!session.error }, draft.isBusy ? "Saving…" : "Save"),
       h("button", { type: "button", onclick: cancel }, "Cancel"),
-      !may("write", key) && missing(`write ${show(key)}*`),
+      !may("write", key) && limitsOf("write"),
     ),
     draft.error && failedChange(draft.error),
   );
 }
 
+function writablePrefix(prefix) {
+  const own = prefixes("write");
+  return may("write", prefix) ? prefix : (own.find((it) => it.startsWith(prefix)) ?? own[0] ?? prefix);
+}
+
 export function newRecord({ prefix }) {
-  const draft = keep("new key", () => ({ key: show(prefix), value: "", ttl: "", format: "Text" }));
-  const key = parse(draft.key);
-  const saved = () => go(keysLink({ prefix: key.replace(/[^/:]*$/, ""), key }));
-  const name = h("label", "Key", h("input.key", input(draft, "key", { required: true, autofocus: true })));
-  return [h("h2", "New key"), editor(draft, key, { saved, cancel: () => go(keysLink({ prefix })) }, name)];
+  const draft = draftOf(NEW_KEY) ?? { key: typedKey(writablePrefix(prefix)), value: "", ttl: "", format: "Text" };
+  drafts.set(NEW_KEY, draft);
+  const key = bytesOfKey(draft.key);
+  const leave = (place) => {
+    draft.isChanged = false;
+    go(keysLink(place));
+  };
+  const saved = () => (may("read", key) ? leave({ prefix: key.replace(/[^/:]*$/, ""), key }) : update(draft, { isChanged: false, savedKey: key }));
+  const name = h("div", h("label", { for: "new-key" }, "Key"), h("div.line", keyInput(draft.key, { id: "new-key", required: true, autofocus: true })));
+  return [
+    h("h2", "New key"),
+    editor(draft, key, { onsubmit: save(draft, key, saved), cancel: () => leave({ prefix }) }, name),
+    draft.savedKey && !draft.isChanged && notice("good", "Saved ", h("code", keyText(draft.savedKey, { max: 200 })), ". You may not read this key."),
+  ];
 }
 
 function viewer(found, state) {
@@ -105,8 +141,11 @@ function viewer(found, state) {
   );
 }
 
-function conflict(draft, found) {
-  const onclick = () => update(draft, { etag: found?.etag, error: undefined });
+function conflict(draft, found, onsubmit) {
+  const onclick = (event) => {
+    draft.etag = found?.etag;
+    return onsubmit(event);
+  };
   const text = `This key ${found ? "was changed" : "was deleted or has expired"} while you were editing. Its present state is below. `;
   return notice("warn", text, h("button", { onclick }, "Let my edit replace it"));
 }
@@ -114,12 +153,17 @@ function conflict(draft, found) {
 export function record({ key }) {
   const current = live(`record ${key}`, (previous) => load(key, previous));
   const state = keep(`controls ${key}`, () => ({}));
-  const [found, draft, name] = [current.data, state.draft, shorten(show(key), 200)];
+  const [found, draft, name] = [current.data, draftOf(key), keyText(key, { max: 200 })];
   const disabled = !found || !!draft || !may("write", key) || !!session.error;
-  const cancel = () => update(state, { draft: undefined, etagToDelete: undefined });
+  const cancel = () => {
+    drafts.delete(key);
+    update(state, { etagToDelete: undefined });
+  };
+  const onsubmit = save(draft, key, () => current.refresh().then(cancel));
   const edit = () => {
     const format = isEditable(found.formats.Text) ? "Text" : "Hex";
-    update(state, { draft: { etag: found.etag, format, value: found.formats[format], ttl: "" } });
+    drafts.set(key, { etag: found.etag, format, value: found.formats[format], ttl: "" });
+    redraw();
   };
   const remove = () => write({ delete: { key_base64: btoa(key), precondition: { etag: state.etagToDelete } } }).then(current.refresh);
   return [
@@ -129,9 +173,9 @@ export function record({ key }) {
       h("button", { disabled, onclick: edit }, "Edit"),
       h("button", { disabled, onclick: () => update(state, { etagToDelete: found.etag }) }, "Delete…"),
     ),
-    !may("write", key) && h("p.end", missing("write")),
-    draft && editor(draft, key, { saved: () => current.refresh().then(cancel), cancel }),
-    draft && !draft.isBusy && draft.etag !== found?.etag && conflict(draft, found),
+    !may("write", key) && h("p.end", limitsOf("write")),
+    draft && editor(draft, key, { onsubmit, cancel }),
+    draft && !draft.isBusy && found !== undefined && draft.etag !== found?.etag && conflict(draft, found, onsubmit),
     loaded(current, () => (found ? viewer(found, state) : placeholder("This key does not exist"))),
     state.etagToDelete &&
       confirmation(

@@ -1,13 +1,15 @@
 // Who causes the load, why calls were slow, and how full the quotas are: rushkvctl top and rushkvctl quota list.
 
 import { live, rpc } from "../api.js";
-import { fromText, show } from "../bytes.js";
+import { fromText } from "../bytes.js";
 import { h } from "../dom.js";
-import { duration, number, shorten, size } from "../format.js";
+import { duration, number, size } from "../format.js";
 import { may } from "../session.js";
-import { badge, command, forbidden, heading, loaded, placeholder, table } from "../widgets.js";
+import { badge, command, forbidden, heading, keyText, loaded, placeholder, table } from "../widgets.js";
 
 const ROWS = 8;
+/** As in etc/alerts.yml. */
+const NEARLY_FULL_PERCENT = 90;
 
 function page(title, about, method, draw) {
   const content = may("monitor") ? loaded(live(method, () => rpc(method)), draw) : h("section.card", forbidden("monitor"));
@@ -20,7 +22,7 @@ function card(title, columns, items, cells) {
   return h("section.card", h("h2", title), rows.length ? table(title, columns, rows) : h("p.muted", "None"));
 }
 
-const keyOf = ({ key }) => (key == null ? h("span.muted", "hidden") : h("code", shorten(show(atob(key)), 60)));
+const keyOf = ({ key }) => (key == null ? h("span.muted", "hidden") : h("code", keyText(atob(key), { max: 60 })));
 
 const userCells = (row) => [
   h("strong", row.user),
@@ -73,11 +75,13 @@ export function top() {
 }
 
 function quotaRow({ prefix, used_bytes, limit_bytes, is_complete }) {
-  const pattern = `${show(fromText(prefix))}*`;
+  const pattern = `${prefix}*`;
+  const percent = Math.floor((100 * used_bytes) / limit_bytes);
   const bar = h("progress", { max: limit_bytes, value: used_bytes, "aria-label": `Usage of ${pattern}` });
-  const below = is_complete ? badge("good", "ok") : badge("info", "counting");
-  const state = Number(used_bytes) >= Number(limit_bytes) ? badge("bad", "full") : below;
-  return [pattern, h("code", pattern), [bar, size(used_bytes)], size(limit_bytes), state];
+  let state = is_complete ? badge("good", "ok") : badge("info", "counting");
+  if (percent >= NEARLY_FULL_PERCENT) state = badge("warn", `${percent} % used`);
+  if (Number(used_bytes) >= Number(limit_bytes)) state = badge("bad", "full");
+  return [pattern, h("code", keyText(fromText(prefix)), "*"), [bar, size(used_bytes)], size(limit_bytes), state];
 }
 
 export function quotas() {

@@ -1,11 +1,10 @@
 // The users and the audit log. To change users, operators run rushkvctl.
 
 import { live, rpc } from "../api.js";
-import { show } from "../bytes.js";
 import { h } from "../dom.js";
 import { time } from "../format.js";
 import { may, session } from "../session.js";
-import { command, forbidden, heading, loaded, placeholder, table } from "../widgets.js";
+import { command, forbidden, heading, keyText, loaded, placeholder, table } from "../widgets.js";
 
 function page(title, about, method, draw) {
   const content = may("admin") ? loaded(live(method, () => rpc(method)), draw) : forbidden("admin");
@@ -21,7 +20,7 @@ export function users() {
   const about = session.identity.user
     ? "To change users, run rushkvctl user."
     : "This node needs no token, so everyone who can connect has all rights. See docs/operations/security.md.";
-  const rule = (base64) => h("p", h("code", show(atob(base64))));
+  const rule = (base64) => h("p", h("code", keyText(atob(base64))));
   const row = ({ name, rules, tokens }) => [name, h("strong", name), rules.map(rule), tokens.length ? tokens.map(token) : "none"];
   return page("Users", about, "Users/ListUsers", ({ users }) =>
     users.length

@@ -2,6 +2,7 @@
 // If SCREENSHOTS names a directory, it receives a picture of each inspected state in both themes.
 
 const assert = require("node:assert/strict");
+const { execSync } = require("node:child_process");
 const fs = require("node:fs");
 const http = require("node:http");
 const axe = require("axe-core");
@@ -101,6 +102,7 @@ async function editsOverwriteNobody() {
   await button("New key").press("Enter");
   await input("Key").fill("greeting");
   await page.keyboard.press("Tab");
+  await page.keyboard.press("Tab");
   await page.keyboard.type("first");
   await button("Save").press("Enter");
   await see("the key exists");
@@ -121,7 +123,6 @@ async function editsOverwriteNobody() {
   await inspect("conflict");
   assert.equal(await valueOf("app/a"), "theirs");
   await button("Let my edit replace it").click();
-  await button("Save").click();
   await button("Delete…").click();
   const saved = await api("GET", "kv/app/a");
   assert.deepEqual([await saved.text(), saved.headers()["rushkv-ttl-ms"] > 0], ["minE", true]);
@@ -133,6 +134,45 @@ async function editsOverwriteNobody() {
   await button("Delete…").click();
   await button("Delete").click();
   await see("This key does not exist");
+}
+
+async function whatIsShownCanBeTypedBack() {
+  await putAll([{ key: "note: buy milk", value: "v", ttl: "30m" }]);
+  await visit("keys?prefix=note:");
+  await follow("buy milk");
+  await see("30 min");
+  await button("Edit").click();
+  await input("Time to live").fill("soon");
+  await button("Save").click();
+  await see("Nothing was changed: ttl");
+  await input("Time to live").fill("30 min");
+  // The draft outlasts its view.
+  await follow("All keys");
+  await see("No key is selected");
+  await page.goBack();
+  assert.equal(await input("Time to live").inputValue(), "30 min");
+  await button("Save").click();
+  await input("Value").waitFor({ state: "detached" });
+
+  const typed = String.raw`note:\data\x64`;
+  for (const [hasEscapes, suffix, stored] of [[false, "", typed], [true, String.raw`\xff a`, "note:\\datad\xff a"]]) {
+    await button("New key").click();
+    await input("Key").fill(typed + suffix);
+    if (hasEscapes) await button(String.raw`Read \xNN as a byte`).last().click();
+    await button("Save").click();
+    const shown = page.locator(hasEscapes ? "h2.key .escaped" : "h2.key");
+    assert.equal(await shown.textContent(), hasEscapes ? String.raw`note:\datad\xff a` : typed);
+    assert((await (await api("POST", "batch-get", { keys_base64: [btoa(stored)] })).json()).results[0].record);
+  }
+  await input("Prefix").fill(typed);
+  await button("Go").click();
+  await follow(typed);
+
+  const format = (call) => page.evaluate(`import("./console/format.js").then((it) => it.${call})`);
+  assert.deepEqual([await format("size(1023 * 1024)"), await format("size(0.4)")], ["1023 KiB", "0 B"]);
+  const words = ["a b", "it's", "$(x);*", "[::1]", "~", ""];
+  const printed = execSync(await format(`shellWords("printf", "%s|", ...${JSON.stringify(words)})`), { encoding: "utf8" });
+  assert.deepEqual([printed, await format(String.raw`shellWords("*\0")`)], [`${words.join("|")}|`, undefined]);
 }
 
 async function hostileKeysAndValues() {
@@ -200,6 +240,10 @@ async function topAndQuotas() {
   await api("POST", "rpc/Usage/SetQuota", { prefix: "hot/", limit_bytes: 1 });
   await page.getByRole("cell", { name: "full" }).waitFor();
   await inspect("quotas");
+  await api("PUT", "kv/warm", "x".repeat(9500));
+  await api("POST", "rpc/Usage/SetQuota", { prefix: "warm", limit_bytes: 10_000 });
+  await see(/9\d % used/);
+  await api("POST", "rpc/Usage/SetQuota", { prefix: "warm", remove: true });
   await api("POST", "rpc/Usage/SetQuota", { prefix: "hot/", remove: true });
   await api("DELETE", "kv/hot/key");
 }
@@ -216,6 +260,14 @@ async function usersWithFewerRights() {
   await see("Needs the right admin");
   for (const name of ["Drain node2", "Remove node2"]) assert(await button(name).isDisabled(), name);
   await follow("Overview");
+  await signIn(tokens.writer);
+  await button("New key").click();
+  assert.equal(await input("Key").inputValue(), "in/");
+  await input("Key").fill("out/a");
+  await see("You may only write keys that start with in/");
+  await input("Key").fill("in/a");
+  await button("Save").click();
+  await see("Saved in/a");
   await signIn(tokens.app);
   await page.getByRole("heading", { name: "Keys", exact: true }).waitFor();
   for (const [view, right] of [["Users", "admin"], ["Cluster", "monitor"], ["Audit log", "admin"]]) {
@@ -255,7 +307,7 @@ async function aNodeDiesAndIsRemoved() {
   await page.locator("tr", { hasText: /Partition \d: node4 → .*waiting/ }).first().waitFor({ timeout: 40_000 * SLACK });
   await inspect("moving");
   await page.route("**/ListMoves", (route) => route.abort());
-  await see("The moves can't be loaded");
+  await see("! outdated The moves can't be loaded");
   await page.unroute("**/ListMoves");
   await page.getByText("The moves can't be loaded").waitFor({ state: "detached" });
   await api("POST", "rpc/Maintenance/ControlMoves", { control: "MOVE_CONTROL_RESUME" });
@@ -289,7 +341,8 @@ async function main() {
   page.on("dialog", (dialog) => complaints.push("a script in a key or value has run") && dialog.dismiss());
   page.on("console", (it) => it.type() === "error" && !it.text().includes("Failed to load") && complaints.push(it.text()));
   page.on("request", (it) => (!it.url().startsWith(base) || it.url().includes("rushkv-token")) && complaints.push(it.url()));
-  const common = [anEmptyStore, theTreeSkipsLargeBranches, editsOverwriteNobody, hostileKeysAndValues, topAndQuotas, drainingUsersAndAuditLog];
+  const common = [anEmptyStore, theTreeSkipsLargeBranches, editsOverwriteNobody, whatIsShownCanBeTypedBack];
+  common.push(hostileKeysAndValues, topAndQuotas, drainingUsersAndAuditLog);
   const steps = tokens.admin ? [signingIn, ...common, usersWithFewerRights] : [...common, foreignPagesGetNothing];
   try {
     await visit("");

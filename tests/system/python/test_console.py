@@ -30,4 +30,6 @@ def test_a_secured_cluster():
     with SecuredCluster(4, SETTING, rules=["read app/*"]) as cluster:
         admin = cluster.add_user("checks", "read,write *", "monitor", "admin")
         reader = cluster.add_user("reader", "read *", "monitor")
-        browse(cluster.nodes, "https", {"admin": admin["token"], "reader": reader["token"], "app": cluster.token})
+        writer = cluster.add_user("writer", "write in/*")
+        tokens = {"admin": admin["token"], "reader": reader["token"], "writer": writer["token"], "app": cluster.token}
+        browse(cluster.nodes, "https", tokens)
