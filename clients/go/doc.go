@@ -23,5 +23,5 @@
 // # Keys
 //
 // Keys have 1 byte to 4 KiB, and values up to 1 MiB. Both can contain any bytes. The tag of a key is the text in its first
-// pair of braces, as in {user:1}/name, or else the whole key. Keys with the same tag are in the same partition.
+// pair of braces, as in shop/{user1}/name, or else the whole key. Keys with the same tag are in the same partition.
 package rushkv

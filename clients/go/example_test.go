@@ -202,12 +202,12 @@ func ExampleTx_Scan() {
 	ctx, kv := connect()
 	defer kv.Close()
 
-	must(kv.Batch(ctx, rushkv.OpPut("{jobs}/1", "wash"), rushkv.OpPut("{jobs}/2", "dry")))
+	must(kv.Batch(ctx, rushkv.OpPut("home/{jobs}/1", "wash"), rushkv.OpPut("home/{jobs}/2", "dry")))
 
 	// Take the first job of a queue. No other worker gets the same one.
 	var jobs []rushkv.Record
 	err := kv.Transact(ctx, func(tx *rushkv.Tx) (err error) {
-		jobs, err = tx.Scan(rushkv.Prefix("{jobs}/"), 1)
+		jobs, err = tx.Scan(rushkv.Prefix("home/{jobs}/"), 1)
 		for _, job := range jobs {
 			tx.Delete(job.Key)
 		}

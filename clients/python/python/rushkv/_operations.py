@@ -142,7 +142,7 @@ class Get(Operation):
 
 
 class Scan(Operation):
-    """Reads a range in a transaction. It must be within one tag, such as the prefix `{queue}/`. Its result is a list of records."""
+    """Reads a range in a transaction. It must be within one tag, such as the prefix `app/{queue}/`. Its result is a list of records."""
 
     __slots__ = ()
 

@@ -622,6 +622,6 @@ class Transaction(BaseTransaction):
     async def scan(
         self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None, limit: int | None = None
     ) -> list[Record]:
-        """Return the first records of a range. It must be within one tag, such as the prefix `{queue}/`."""
+        """Return the first records of a range. It must be within one tag, such as the prefix `app/{queue}/`."""
         found = await wait_for(self._run.scan(key_range(prefix, start, end), txn_scan_limit(limit)))
         return [Record._make(fields) for fields in found]
