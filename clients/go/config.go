@@ -6,11 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"os"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/rushkv/rushkv/clients/go/input"
 	"github.com/rushkv/rushkv/clients/go/internal/address"
 	"github.com/rushkv/rushkv/clients/go/internal/transport"
 	"github.com/rushkv/rushkv/clients/go/internal/trust"
@@ -25,7 +25,7 @@ type Config struct {
 	// the socket of a node unix:/path.
 	//
 	// If it is empty, the client reads the variables of rushkv-cli: RUSHKV_URL, or else RUSHKV_SERVER and
-	// RUSHKV_CA_FILE, and RUSHKV_TOKEN_FILE. Without these, it uses localhost:8080.
+	// RUSHKV_CA_FILE, and RUSHKV_TOKEN_FILE. A blank variable counts as unset. Without these, it uses localhost:8080.
 	URL string
 	// Token identifies the user, instead of the token in the URL. It is only sent with TLS, or through a socket.
 	Token string
@@ -51,7 +51,8 @@ func (c Config) Format(f fmt.State, _ rune) {
 		c.Token = "***"
 	}
 	const layout = "{URL:%s Token:%s TokenFile:%s CAFile:%s Timeout:%v}"
-	fmt.Fprint(f, address.Redact(fmt.Sprintf(layout, address.HideUser(c.URL), c.Token, c.TokenFile, c.CAFile, c.Timeout)))
+	text := fmt.Sprintf(layout, address.HideUser(c.URL), c.Token, c.TokenFile, c.CAFile, c.Timeout)
+	fmt.Fprint(f, input.Printable(address.Redact(text)))
 }
 
 // MarshalText returns the same text as Format. So structured logs, JSON and XML don't contain the token either.
@@ -61,13 +62,13 @@ func (c Config) MarshalText() ([]byte, error) {
 
 // withEnvironment reads the variables as rushkv-cli does, so that both reach the same cluster.
 func (c Config) withEnvironment() Config {
-	c.URL = os.Getenv("RUSHKV_URL")
+	c.URL = input.Variable("RUSHKV_URL")
 	if !strings.Contains(c.URL, "@") {
-		c.TokenFile = cmp.Or(c.TokenFile, os.Getenv("RUSHKV_TOKEN_FILE"))
+		c.TokenFile = cmp.Or(c.TokenFile, input.PathVariable("RUSHKV_TOKEN_FILE"))
 	}
 	if c.URL == "" {
-		c.URL = cmp.Or(os.Getenv("RUSHKV_SERVER"), "localhost:8080")
-		c.CAFile = cmp.Or(c.CAFile, os.Getenv("RUSHKV_CA_FILE"))
+		c.URL = cmp.Or(input.Variable("RUSHKV_SERVER"), "localhost:8080")
+		c.CAFile = cmp.Or(c.CAFile, input.PathVariable("RUSHKV_CA_FILE"))
 	}
 	return c
 }

@@ -10,6 +10,8 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+
+	"github.com/rushkv/rushkv/clients/go/input"
 )
 
 const (
@@ -29,6 +31,8 @@ var (
 	// No host name ends with a number, so such a host is a mistyped IPv4 address.
 	endsWithNumber = regexp.MustCompile(`(^|\.)\d+\.?$`)
 	onlyPort       = regexp.MustCompile(`^:\d+$`)
+	finalPort      = regexp.MustCompile(`:\d+$`)
+	httpScheme     = regexp.MustCompile(`^(?i:http)://`)
 	secretDigits   = regexp.MustCompile(`[[:xdigit:]]{24,}`)
 	userOfURL      = regexp.MustCompile(`(?s)^(\w+://)?.*@`)
 	// These are the characters of RFC 6750, section 2.1.
@@ -54,21 +58,46 @@ func Parse(text string) (Cluster, error) {
 		return parseURL(text)
 	}
 	var cluster Cluster
-	for part := range strings.SplitSeq(text, ",") {
-		address := strings.TrimSpace(part)
-		if !IsSocket(address) {
-			if onlyPort.MatchString(address) {
-				address = "localhost" + address
-			}
-			var ok bool
-			if address, ok = Normalize(address); !ok {
-				const hint = "use host:port, unix:/path, or a URL that starts with " + scheme
-				return Cluster{}, fmt.Errorf("%.64q is not an address; %s", Redact(part), hint)
-			}
+	for _, part := range split(text) {
+		address, err := parseAddress(part)
+		if err != nil {
+			return Cluster{}, err
 		}
 		cluster.Addresses = append(cluster.Addresses, address)
 	}
 	return cluster, nil
+}
+
+// split leaves out the empty parts of a list. Of an empty list, it returns one empty part, which is no valid address.
+func split(list string) []string {
+	var parts []string
+	for part := range strings.SplitSeq(list, ",") {
+		if part = strings.TrimSpace(part); part != "" {
+			parts = append(parts, part)
+		}
+	}
+	if parts == nil {
+		return []string{""}
+	}
+	return parts
+}
+
+func parseAddress(text string) (string, error) {
+	if IsSocket(text) {
+		return text, input.CheckPath(strings.TrimPrefix(text, "unix:"))
+	}
+	address := strings.TrimSuffix(httpScheme.ReplaceAllString(text, ""), "/")
+	if onlyPort.MatchString(address) {
+		address = "localhost" + address
+	}
+	if host := finalPort.ReplaceAllString(address, ""); host != address && isIPv6(host) {
+		return "", fmt.Errorf("%.64q may or may not end with a port; put the IPv6 address in brackets, as in [::1]:8080", Redact(text))
+	}
+	address, ok := Normalize(address)
+	if !ok {
+		return "", fmt.Errorf("%.64q is not an address; use host:port, unix:/path, or for TLS a URL that starts with %s", Redact(text), scheme)
+	}
+	return address, nil
 }
 
 func parseURL(text string) (Cluster, error) {
@@ -93,7 +122,7 @@ func parseURL(text string) (Cluster, error) {
 		cluster.Token = token
 		addresses = after
 	}
-	for part := range strings.SplitSeq(strings.TrimSuffix(addresses, "/"), ",") {
+	for _, part := range split(strings.TrimSuffix(addresses, "/")) {
 		// In a URL, the % before an IPv6 zone is escaped (RFC 6874).
 		address, ok := Normalize(strings.ReplaceAll(part, "%25", "%"))
 		if !ok {

@@ -3,6 +3,7 @@ package address
 import (
 	"fmt"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -43,13 +44,34 @@ func TestURLsAreReadAsInTheVectorsForAllLibraries(t *testing.T) {
 	}
 }
 
+func TestAddressesAreReadAsInTheVectorsForAllPrograms(t *testing.T) {
+	vectors, err := os.ReadFile("../../../vectors/forms.txt")
+	if err != nil {
+		t.Fatal(err)
+	}
+	rows := regexp.MustCompile(`(?m)^addresses "(.*)" (\S+)$`).FindAllStringSubmatch(string(vectors), -1)
+	if len(rows) == 0 {
+		t.Fatal("there are no vectors")
+	}
+	for _, row := range rows {
+		cluster, err := Parse(strings.ReplaceAll(row[1], `\r`, "\r"))
+		got := strings.Join(cluster.Addresses, ",")
+		if err != nil {
+			got = "invalid"
+		}
+		if got != row[2] {
+			t.Errorf("%s is read as %s, want %s", row[1], got, row[2])
+		}
+	}
+}
+
 func TestAddressesWithoutAURLUseNoTLS(t *testing.T) {
 	cluster, err := Parse("db1, [::1]:9000,:81,unix:/run/admin.sock")
 	want := []string{"db1:8080", "[::1]:9000", "localhost:81", "unix:/run/admin.sock"}
 	if err != nil || cluster.UsesTLS || !slices.Equal(cluster.Addresses, want) {
 		t.Errorf("got %v, %v", cluster, err)
 	}
-	for _, text := range []string{"", "db1,", "db1:0", "https://db1:8080", "/run/admin.sock"} {
+	for _, text := range []string{"/run/admin.sock", `unix:/run/admin.sock"`, "http://"} {
 		if _, err := Parse(text); err == nil {
 			t.Errorf("%q was accepted", text)
 		}

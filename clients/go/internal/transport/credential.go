@@ -2,7 +2,6 @@ package transport
 
 import (
 	"fmt"
-	"io"
 	"os"
 	"path/filepath"
 	"strings"
@@ -12,6 +11,7 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
+	"github.com/rushkv/rushkv/clients/go/input"
 	"github.com/rushkv/rushkv/clients/go/internal/address"
 )
 
@@ -58,12 +58,7 @@ func TokenFromFile(path string) (*Credential, error) {
 }
 
 func readToken(path string) (string, error) {
-	file, err := os.Open(path)
-	if err != nil {
-		return "", fmt.Errorf("can't read the token file: %w", err)
-	}
-	defer file.Close()
-	content, err := io.ReadAll(io.LimitReader(file, 2*address.MaxTokenBytes))
+	content, err := input.ReadFile(path)
 	if err != nil {
 		return "", fmt.Errorf("can't read the token file: %w", err)
 	}

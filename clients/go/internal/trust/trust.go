@@ -8,8 +8,9 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
+
+	"github.com/rushkv/rushkv/clients/go/input"
 )
 
 var errOtherCA = errors.New("the certificate is not from the expected certificate authority (CA); " +
@@ -29,7 +30,7 @@ func ByKeyHash(hash []byte) *Authorities {
 
 // FromFile trusts the CAs in a PEM file.
 func FromFile(path string) (*Authorities, error) {
-	pem, err := os.ReadFile(path)
+	pem, err := input.ReadFile(path)
 	if err != nil {
 		return nil, fmt.Errorf("can't use the CA file: %w", err)
 	}
