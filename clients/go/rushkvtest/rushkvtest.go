@@ -3,6 +3,11 @@
 // Package rushkvtest starts a real node for your tests.
 //
 // The server is the program rushkv in $RUSHKV_BIN, or else in $PATH. It reads no configuration of this machine.
+//
+// Importing this package hides the cluster of the environment from all tests of the binary, and from the programs that they
+// start: RUSHKV_URL and RUSHKV_SERVER then lead nowhere. To give a client without a URL a node, use:
+//
+//	t.Setenv("RUSHKV_URL", rushkvtest.Start(t))
 package rushkvtest
 
 import (
@@ -20,6 +25,9 @@ import (
 	"time"
 
 	rushkv "github.com/rushkv/rushkv/clients/go"
+	"github.com/rushkv/rushkv/clients/go/input"
+	// This import changes the environment.
+	_ "github.com/rushkv/rushkv/clients/go/internal/isolation"
 )
 
 // startTimeout allows for a machine that runs other work.
@@ -53,7 +61,10 @@ func Start(t testing.TB, settings ...string) string {
 
 func start(t testing.TB, settings []string) (string, error) {
 	program := "rushkv"
-	if dir := os.Getenv("RUSHKV_BIN"); dir != "" {
+	if dir := input.PathVariable("RUSHKV_BIN"); dir != "" {
+		if err := input.CheckPath(dir); err != nil {
+			return "", fmt.Errorf("RUSHKV_BIN: %w", err)
+		}
 		program = dir + "/rushkv"
 	}
 	program, err := exec.LookPath(program)
