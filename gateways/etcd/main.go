@@ -13,6 +13,7 @@ import (
 	etcdversion "go.etcd.io/etcd/api/v3/version"
 
 	rushkv "github.com/rushkv/rushkv/clients/go"
+	"github.com/rushkv/rushkv/clients/go/input"
 
 	"github.com/rushkv/rushkv/gateways/etcd/internal/config"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
@@ -50,7 +51,7 @@ func main() {
 	if err == nil {
 		return
 	}
-	fmt.Fprintln(os.Stderr, "error:", err)
+	fmt.Fprintln(os.Stderr, "error:", input.Printable(err.Error()))
 	if _, isInvalid := errors.AsType[invalidError](err); isInvalid {
 		os.Exit(exitInvalid)
 	}

@@ -11,7 +11,6 @@ import (
 	"sync"
 
 	"github.com/coreos/go-systemd/v22/daemon"
-	"go.etcd.io/etcd/client/pkg/v3/transport"
 
 	rushkv "github.com/rushkv/rushkv/clients/go"
 
@@ -83,10 +82,8 @@ func listen(settings *config.Config, urls []string) (listeners []server.Listener
 		}
 		listener := server.Listener{IsLoopback: config.IsLoopback(address.Hostname())}
 		if address.Scheme == "https" {
-			// This reads the certificate and the key again for each connection, so they can be replaced.
-			files := transport.TLSInfo{CertFile: settings.CertFile, KeyFile: settings.KeyFile, TrustedCAFile: settings.TrustedCAFile}
-			if listener.TLS, err = files.ServerConfig(); err != nil {
-				return nil, nil, invalidError{fmt.Errorf("can't use cert-file, key-file or trusted-ca-file: %w", err)}
+			if listener.TLS, err = settings.TLS(); err != nil {
+				return nil, nil, invalidError{err}
 			}
 		}
 		host := address.Hostname()

@@ -91,20 +91,17 @@ func IsLoopback(host string) bool {
 // Retention returns what automatic compaction keeps. At most one result is not 0.
 func (c *Config) Retention() (keptTime time.Duration, keptRevisions int64, err error) {
 	text := c.compactionRetention
-	number, numberErr := strconv.ParseUint(text, 10, 63)
-	switch c.compactionMode {
+	switch strings.ToLower(c.compactionMode) {
 	case "revision":
-		if numberErr != nil {
+		number, err := strconv.ParseUint(text, 10, 63)
+		if err != nil {
 			return 0, 0, fmt.Errorf("auto-compaction-retention is %q; use a number of revisions, such as 1000", text)
 		}
 		return 0, int64(number), nil
 	case "periodic":
 		// As in etcd, a plain number means hours.
-		if numberErr == nil {
-			text += "h"
-		}
-		if keptTime, err = time.ParseDuration(text); err != nil || keptTime != 0 && keptTime < time.Second {
-			return 0, 0, fmt.Errorf("auto-compaction-retention is %q; use a time of at least 1s, such as 1h or 30m", c.compactionRetention)
+		if keptTime, err = parseTimeOfEtcd(text, time.Hour); err != nil || keptTime != 0 && keptTime < time.Second {
+			return 0, 0, fmt.Errorf("auto-compaction-retention is %q; use a time of at least 1s, such as 1h or 7d", text)
 		}
 		return keptTime, 0, nil
 	}

@@ -9,11 +9,14 @@ import (
 	"maps"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
 	"github.com/pelletier/go-toml/v2"
 	"github.com/spf13/pflag"
+
+	"github.com/rushkv/rushkv/clients/go/input"
 )
 
 // Config contains the settings as they were given.
@@ -41,28 +44,35 @@ type Config struct {
 
 // Define adds the flags, and returns the settings that they fill.
 func Define(flags *pflag.FlagSet) *Config {
-	c := &Config{}
+	c := &Config{
+		Namespace:           "default",
+		ListenClientURLs:    []string{"http://localhost:2379"},
+		QuotaBytes:          2 << 30,
+		compactionMode:      "periodic",
+		compactionRetention: "0",
+		ProgressInterval:    10 * time.Minute,
+	}
 	flags.SortFlags = false
-	flags.StringVar(&c.file, "config-file", "", "Read the settings from this TOML `file`, whose keys are the names of these flags")
-	flags.StringVar(&c.Namespace, "namespace", "default", "Serve the etcd with this `name`; its keys in RushKV start with etcd/{NAME}/")
-	flags.StringVar(&c.RushKVURL, "rushkv-url", "", "Connect to this cluster; only in the file, the `URL` can have a token (default $RUSHKV_URL, or localhost:8080)")
-	flags.StringVar(&c.RushKVTokenFile, "rushkv-token-file", "", "Read the token for RushKV from this `file`")
+	flags.Var(pathValue(&c.file), "config-file", "Read the settings from this TOML `file`, whose keys are the names of these flags")
+	flags.Var(wordValue(&c.Namespace), "namespace", "Serve the etcd with this `name`; its keys in RushKV start with etcd/{NAME}/")
+	flags.Var(wordValue(&c.RushKVURL), "rushkv-url", "Connect to this cluster; only in the file, the `URL` can have a token (default $RUSHKV_URL, or localhost:8080)")
+	flags.Var(pathValue(&c.RushKVTokenFile), "rushkv-token-file", "Read the token for RushKV from this `file`")
 
-	flags.StringVar(&c.Name, "name", "", "Appear under this `name` in the list of members (default: the host name)")
-	flags.StringSliceVar(&c.ListenClientURLs, "listen-client-urls", []string{"http://localhost:2379"}, "Serve clients at these `URLs`")
-	flags.StringSliceVar(&c.AdvertiseClientURLs, "advertise-client-urls", nil, "Tell clients to use these `URLs` (default: those that serve them)")
-	flags.StringSliceVar(&c.ListenMetricsURLs, "listen-metrics-urls", nil, "Also serve /metrics and the health checks at these `URLs`")
+	flags.Var(wordValue(&c.Name), "name", "Appear under this `name` in the list of members (default: the host name)")
+	flags.Var(urlsValue(&c.ListenClientURLs), "listen-client-urls", "Serve clients at these `URLs`")
+	flags.Var(urlsValue(&c.AdvertiseClientURLs), "advertise-client-urls", "Tell clients to use these `URLs` (default: those that serve them)")
+	flags.Var(urlsValue(&c.ListenMetricsURLs), "listen-metrics-urls", "Also serve /metrics and the health checks at these `URLs`")
 
-	flags.StringVar(&c.CertFile, "cert-file", "", "Use the certificate in this `file` for https URLs")
-	flags.StringVar(&c.KeyFile, "key-file", "", "Use the private key in this `file`")
-	flags.StringVar(&c.TrustedCAFile, "trusted-ca-file", "", "Require client certificates from the authorities in this `file`")
-	flags.BoolVar(&c.ClientCertAuth, "client-cert-auth", false, "Require client certificates; trusted-ca-file implies this")
-	flags.BoolVar(&c.Insecure, "insecure", false, "Serve clients beyond loopback without certificates, so that anyone can read and write")
+	flags.Var(pathValue(&c.CertFile), "cert-file", "Use the certificate in this `file` for https URLs")
+	flags.Var(pathValue(&c.KeyFile), "key-file", "Use the private key in this `file`")
+	flags.Var(pathValue(&c.TrustedCAFile), "trusted-ca-file", "Require client certificates from the authorities in this `file`")
+	defineSwitch(flags, &c.ClientCertAuth, "client-cert-auth", "Require client certificates; trusted-ca-file implies this")
+	defineSwitch(flags, &c.Insecure, "insecure", "Serve clients beyond loopback without certificates, so that anyone can read and write")
 
-	flags.Int64Var(&c.QuotaBytes, "quota-backend-bytes", 2<<30, "Refuse puts and leases once the namespace has this many `bytes`")
-	flags.StringVar(&c.compactionMode, "auto-compaction-mode", "periodic", "Keep a time (periodic) or a number of revisions (revision) in this `mode`")
-	flags.StringVar(&c.compactionRetention, "auto-compaction-retention", "0", "Keep this `amount`, such as 1h or 1000; 0 keeps all")
-	flags.DurationVar(&c.ProgressInterval, "watch-progress-notify-interval", 10*time.Minute, "Notify the idle watchers that ask for it after this `time`")
+	flags.Var(sizeValue(&c.QuotaBytes), "quota-backend-bytes", "Refuse puts and leases once the namespace has this `size`, such as 8GiB")
+	flags.Var(wordValue(&c.compactionMode), "auto-compaction-mode", "Keep a time (periodic) or a number of revisions (revision) in this `mode`")
+	flags.Var(wordValue(&c.compactionRetention), "auto-compaction-retention", "Keep this `amount`, such as 7d or 1000; a time without a unit is in hours, and 0 keeps all")
+	flags.Var(timeValue(&c.ProgressInterval), "watch-progress-notify-interval", "Notify the idle watchers that ask for it after this `time`")
 	return c
 }
 
@@ -72,7 +82,11 @@ func (c *Config) Complete(flags *pflag.FlagSet) error {
 		return errors.New("--rushkv-url has a token, which other users of this machine can see; put it into the file or into RUSHKV_URL")
 	}
 	if c.file != "" {
-		if err := readFile(c.file, flags); err != nil {
+		text, err := input.ReadFile(c.file)
+		if err != nil {
+			return fmt.Errorf("can't read config-file: %w", err)
+		}
+		if err := applyFile(text, flags); err != nil {
 			return fmt.Errorf("%s: %w", c.file, err)
 		}
 	}
@@ -84,11 +98,7 @@ func (c *Config) Complete(flags *pflag.FlagSet) error {
 	return c.check()
 }
 
-func readFile(path string, flags *pflag.FlagSet) error {
-	text, err := os.ReadFile(path)
-	if err != nil {
-		return errors.Unwrap(err)
-	}
+func applyFile(text []byte, flags *pflag.FlagSet) error {
 	var settings map[string]any
 	if err := toml.Unmarshal(text, &settings); err != nil {
 		if malformed, ok := errors.AsType[*toml.DecodeError](err); ok {
@@ -105,8 +115,8 @@ func readFile(path string, flags *pflag.FlagSet) error {
 		if flag.Changed {
 			continue
 		}
-		if err := flags.Set(key, textOf(settings[key])); err != nil {
-			return fmt.Errorf("%s is %q, but must have the type %s; --help describes it", key, textOf(settings[key]), flag.Value.Type())
+		if err := flag.Value.Set(textOf(settings[key])); err != nil {
+			return fmt.Errorf("%s is %q: %w", key, textOf(settings[key]), err)
 		}
 	}
 	return nil
@@ -114,6 +124,9 @@ func readFile(path string, flags *pflag.FlagSet) error {
 
 // textOf returns a value of the file as it would be given to a flag.
 func textOf(value any) string {
+	if number, isFloat := value.(float64); isFloat {
+		return strconv.FormatFloat(number, 'f', -1, 64)
+	}
 	list, isList := value.([]any)
 	if !isList {
 		return fmt.Sprint(value)

@@ -15,7 +15,7 @@ import (
 )
 
 var (
-	errForeignHead = errors.New("the namespace was restored or copied; when that is complete, run rushkv-etcd adopt")
+	errForeignHead = errors.New("the namespace was restored or copied; when that is complete, run rushkv-etcd adopt with the flags of this gateway")
 	errHeadless    = errors.New("the namespace has records, but no head; complete its restore, or delete all keys with its prefix")
 	errVanished    = errors.New("the namespace has disappeared; restore it, or restart the gateway to create an empty one")
 )
