@@ -47,7 +47,8 @@ pub fn read(variables: &[(OsString, OsString)], problems: &mut Vec<Problem>) -> 
             });
             continue;
         };
-        let raw_value = RawValue::Untyped(text.to_string());
+        // An environment file from Windows sets an empty value to a carriage return.
+        let raw_value = RawValue::Untyped(if text.trim().is_empty() { "" } else { text }.to_string());
         match accept(key.kind, &raw_value) {
             Ok(value) => entries.push(Entry { key, value, origin }),
             Err(invalid) => problems.push(Problem {

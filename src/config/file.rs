@@ -1,6 +1,5 @@
 //! Parses TOML configuration files into entries, each with its line and column.
 
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use toml::de::{DeTable, DeValue};
@@ -9,6 +8,7 @@ use super::keys::{self, SECTIONS};
 use super::layers::{Entry, suggest_key};
 use super::problem::{Origin, Problem, suggest};
 use super::value::{RawValue, accept};
+use rushkv_protocol::input;
 
 /// Maximum size of a configuration file, in bytes: about a thousand times the size of a file that sets all keys.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -66,29 +66,15 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Problem {
             "grant this user read access, or run as another user; to skip the file in /etc, set -id, -addr, -port \
              or -data"
         }
+        ErrorKind::InvalidData => "specify a configuration file",
         _ => "specify a readable file",
     };
     file_problem(path, format!("can't be read: {error}"), hint)
 }
 
 fn read_text(path: &Path) -> Result<String, Box<Problem>> {
-    let open = |path: &Path| -> std::io::Result<Vec<u8>> {
-        let file = rushkv_protocol::input::open(path)?;
-        let mut content = Vec::new();
-        file.take(FILE_BYTES_MAX + 1).read_to_end(&mut content)?;
-        Ok(content)
-    };
-    let content = open(path).map_err(|error| Box::new(unreadable(path, &error)))?;
-    if content.len() as u64 > FILE_BYTES_MAX {
-        let message = format!("is larger than {FILE_BYTES_MAX} bytes");
-        return Err(Box::new(file_problem(path, message, "specify a configuration file")));
-    }
-    String::from_utf8(content).map_err(|error| {
-        let valid = error.utf8_error().valid_up_to();
-        let start = String::from_utf8_lossy(&error.as_bytes()[..valid]).into_owned();
-        let message = "is not UTF-8".to_string();
-        Box::new(problem_at(path, &start, valid, None, message, "save the file as UTF-8"))
-    })
+    let text = input::open(path).and_then(|file| input::text(file, FILE_BYTES_MAX));
+    text.map_err(|error| Box::new(unreadable(path, &error)))
 }
 
 /// Creates a problem that applies to the whole file.

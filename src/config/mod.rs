@@ -268,7 +268,10 @@ fn legacy_flags(flags: &Flags, below: &Layers, problems: &mut Vec<Problem>) -> V
         Some(Value::Text(text)) => value::addr(text),
         _ => value::addr("localhost"),
     };
-    let host_flag = flags.addr.as_deref().map(|text| (text, address::split(text).map_err(ValueError::from)));
+    let host_flag = flags
+        .addr
+        .as_deref()
+        .map(|text| (text, address::bare(text).and_then(address::split).map_err(ValueError::from)));
     let port_flag =
         flags.port.as_deref().map(|text| (text, address::parse_port(text.trim()).map_err(ValueError::from)));
     match (host_flag, port_flag) {

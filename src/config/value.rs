@@ -1,10 +1,10 @@
 //! Parses and validates individual values, regardless of their source.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rushkv_protocol::address::{self, HostPort, PORT_DEFAULT};
-use rushkv_protocol::units;
+use rushkv_protocol::{input, units};
 
 use super::keys::Kind;
 use super::problem::suggest;
@@ -196,8 +196,8 @@ pub fn accept(kind: Kind, raw: &RawValue) -> Result<Value, ValueError> {
         Kind::MetricsAddr => metrics_addr(text(raw)?).map(Value::Text),
         Kind::AddrList => addr_list(raw).map(Value::List),
         Kind::HostList => host_list(raw).map(Value::List),
-        Kind::Dir => dir(text(raw)?).map(Value::Text),
-        Kind::FileOrEmpty => file(text(raw)?).map(Value::Text),
+        Kind::Dir => dir(exact_text(raw)?).map(Value::Text),
+        Kind::FileOrEmpty => path(exact_text(raw)?).map(Value::Text),
         Kind::Bool => boolean(raw).map(Value::Bool),
         Kind::Number { min, max } => number(raw, min, max).map(Value::Number),
         Kind::Bytes { min } => bytes(raw, min).map(Value::Number),
@@ -211,6 +211,9 @@ pub fn accept(kind: Kind, raw: &RawValue) -> Result<Value, ValueError> {
         Kind::Cluster(_) if let RawValue::Integer(number) = raw => {
             accept(kind, &RawValue::Text(number.to_string()))
         }
+        Kind::Cluster(_) if let RawValue::Other("boolean", word) = raw => {
+            accept(kind, &RawValue::Text(word.clone()))
+        }
         Kind::Cluster(setting) => match setting.parse(text(raw)?) {
             Ok(value) => Ok(Value::Text(setting.show(value))),
             Err(hint) => invalid("is not a valid value", hint),
@@ -219,6 +222,10 @@ pub fn accept(kind: Kind, raw: &RawValue) -> Result<Value, ValueError> {
 }
 
 fn text(raw: &RawValue) -> Result<&str, ValueError> {
+    exact_text(raw).map(str::trim)
+}
+
+fn exact_text(raw: &RawValue) -> Result<&str, ValueError> {
     match raw {
         RawValue::Text(text) | RawValue::Untyped(text) => Ok(text),
         RawValue::Integer(number) => {
@@ -251,16 +258,17 @@ fn name(input: &str) -> Result<String, ValueError> {
 
 /// Parses an address. The port is optional.
 pub fn addr(input: &str) -> Result<HostPort, ValueError> {
-    Ok(HostPort::parse(input, Some(PORT_DEFAULT))?)
+    Ok(HostPort::parse(address::bare(input)?, Some(PORT_DEFAULT))?)
 }
 
 fn metrics_addr(input: &str) -> Result<String, ValueError> {
-    match input {
-        "auto" => return Ok(input.to_string()),
-        "off" | "" => return Ok("off".to_string()),
-        _ => {}
+    if input.eq_ignore_ascii_case("auto") {
+        return Ok("auto".to_string());
     }
-    match address::split(input)? {
+    if input.is_empty() || units::switch(input) == Ok(false) {
+        return Ok("off".to_string());
+    }
+    match address::split(address::bare(input)?)? {
         (host, Some(port)) => Ok(HostPort { host, port }.to_string()),
         (_, None) => invalid("has no port", "use host:port, \"auto\" or \"off\""),
     }
@@ -279,8 +287,7 @@ fn untyped_list(list: &str) -> Vec<&str> {
 fn list<'a>(raw: &'a RawValue, hint: &str) -> Result<Vec<&'a str>, ValueError> {
     match raw {
         RawValue::List(items) => items.iter().map(text).collect(),
-        RawValue::Untyped(list) => Ok(untyped_list(list)),
-        RawValue::Text(_) => invalid("expected a list, found a string", hint),
+        RawValue::Untyped(list) | RawValue::Text(list) => Ok(untyped_list(list)),
         RawValue::Integer(_) => invalid("expected a list, found a number", hint),
         RawValue::Other(kind, _) => invalid(format!("expected a list, found a {kind}"), hint),
     }
@@ -328,40 +335,32 @@ fn dir(input: &str) -> Result<String, ValueError> {
             "set a directory that only this node uses, such as \"/var/lib/rushkv\"",
         );
     }
-    if input.contains('\0') {
-        return invalid("contains a NUL byte", "set the path of a directory");
-    }
-    Ok(input.to_string())
+    path(input)
 }
 
-fn file(input: &str) -> Result<String, ValueError> {
-    match input.contains('\0') {
-        true => invalid("contains a NUL byte", "set the path of a file"),
-        false => Ok(input.to_string()),
+fn path(input: &str) -> Result<String, ValueError> {
+    match input::check_path(Path::new(input)) {
+        Ok(()) => Ok(input.to_string()),
+        Err(hint) => invalid("has stray characters", hint),
     }
 }
 
 fn boolean(raw: &RawValue) -> Result<bool, ValueError> {
-    let text = match raw {
-        RawValue::Other("boolean", text) | RawValue::Untyped(text) => text.trim(),
-        _ => return invalid("is neither true nor false", "use true or false, without quotes"),
+    let word = match raw {
+        RawValue::Text(text) | RawValue::Untyped(text) => text.clone(),
+        other => other.to_string(),
     };
-    match text {
-        "true" => Ok(true),
-        "false" => Ok(false),
-        _ => invalid("is neither true nor false", "use true or false"),
-    }
+    Ok(units::switch(&word)?)
 }
 
 fn integer(raw: &RawValue) -> Result<i128, ValueError> {
     const HINT: &str = "set an integer without quotes";
     match raw {
         RawValue::Integer(number) => Ok(*number),
-        RawValue::Untyped(text) => match text.trim().parse() {
+        RawValue::Untyped(text) | RawValue::Text(text) => match text.trim().parse() {
             Ok(number) => Ok(number),
             Err(_) => invalid("is not an integer", "set an integer"),
         },
-        RawValue::Text(_) => invalid("expected an integer, found a string", HINT),
         RawValue::List(_) => invalid("expected an integer, found a list", HINT),
         RawValue::Other(kind, _) => invalid(format!("expected an integer, found a {kind}"), HINT),
     }
@@ -398,7 +397,7 @@ pub fn memory(raw: &RawValue) -> Result<Amount, ValueError> {
     const HINT: &str = "use a size such as \"1GiB\", a percentage such as \"50%\", or \"auto\"";
     if let RawValue::Text(text) | RawValue::Untyped(text) = raw {
         let text = text.trim();
-        if text == "auto" {
+        if text.eq_ignore_ascii_case("auto") {
             return Ok(Amount::Auto);
         }
         if let Some(percent) = text.strip_suffix('%') {
@@ -415,8 +414,8 @@ pub fn memory(raw: &RawValue) -> Result<Amount, ValueError> {
 }
 
 fn choice(input: &str, words: &[&'static str]) -> Result<String, ValueError> {
-    if words.contains(&input) {
-        return Ok(input.to_string());
+    if let Some(word) = words.iter().find(|word| word.eq_ignore_ascii_case(input)) {
+        return Ok(word.to_string());
     }
     let list = words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(", ");
     match suggest(input, words.iter().copied()) {
@@ -432,11 +431,14 @@ const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 fn log_level(input: &str) -> Result<String, ValueError> {
     const HINT: &str = "use error, warn, info, debug, trace or off, or a list such as \
                            \"info,rushkv_raft=debug\"";
-    for part in input.split(',') {
+    let mut parts = Vec::new();
+    for part in input.strip_suffix(',').unwrap_or(input).split(',') {
         let (module, level) = match part.split_once('=') {
-            Some((module, level)) => (Some(module), level),
+            Some((module, level)) => (Some(module.trim()), level),
             None => (None, part),
         };
+        let level = level.trim().to_ascii_lowercase();
+        let level = if level == "warning" { "warn" } else { level.as_str() };
         if let Some(module) = module {
             let is_module = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':');
             if module.is_empty() || !module.chars().all(is_module) {
@@ -450,6 +452,7 @@ fn log_level(input: &str) -> Result<String, ValueError> {
             };
             return invalid(format!("{level:?} is not a log level"), hint);
         }
+        parts.push(module.map_or(level.to_string(), |module| format!("{module}={level}")));
     }
-    Ok(input.to_string())
+    Ok(parts.join(","))
 }

@@ -4,8 +4,13 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Parser;
+use clap::builder::{PathBufValueParser, TypedValueParser};
 
 use crate::config::Flags;
+
+fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| rushkv_protocol::input::check_path(&path).map(|()| path))
+}
 
 /// What `--generate` prints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -35,7 +40,7 @@ pub enum Command {
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub struct Salvage {
     /// The node's data directory
-    #[arg(value_name = "DATA_DIR")]
+    #[arg(value_name = "DATA_DIR", value_parser = path())]
     pub dir: PathBuf,
     /// Save only these partitions [default: all that the node has]
     #[arg(long, value_name = "NUMBER,NUMBER", value_delimiter = ',', value_parser = parse_partition)]
@@ -44,7 +49,7 @@ pub struct Salvage {
     #[arg(long)]
     pub include_outdated: bool,
     /// Directory with room for a temporary copy of the data directory
-    #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
+    #[arg(long, value_name = "DIR", default_value = "/var/tmp", value_parser = path())]
     pub temp_dir: PathBuf,
 }
 
@@ -54,10 +59,10 @@ pub enum Recover {
     /// Print a report about the data of a stopped node, as JSON, without changing it
     Inspect {
         /// The node's data directory
-        #[arg(value_name = "DATA_DIR")]
+        #[arg(value_name = "DATA_DIR", value_parser = path())]
         dir: PathBuf,
         /// Directory with room for a temporary copy of the data directory
-        #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
+        #[arg(long, value_name = "DIR", default_value = "/var/tmp", value_parser = path())]
         temp_dir: PathBuf,
     },
     /// Print a recovery plan as JSON, without changing anything
@@ -77,10 +82,10 @@ pub enum Recover {
         /// Output file of rushkv recover plan
         plan: PathBuf,
         /// The node's data directory
-        #[arg(value_name = "DATA_DIR")]
+        #[arg(value_name = "DATA_DIR", value_parser = path())]
         dir: PathBuf,
         /// Backup directory to create [default: DATA_DIR.before-recovery]
-        #[arg(long, value_name = "DIR")]
+        #[arg(long, value_name = "DIR", value_parser = path())]
         backup: Option<PathBuf>,
         /// Apply the plan; without this flag, only describe it
         #[arg(long)]

@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use rushkv_protocol::shell::printable;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tracing::Level;
@@ -127,16 +128,15 @@ fn describe(plan: &Plan) -> String {
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<T, String> {
-    let text = rushkv_protocol::input::open(path)
-        .and_then(io::read_to_string)
-        .map_err(|error| format!("{}: {error}", path.display()))?;
+    let text =
+        rushkv_protocol::input::read_text(path).map_err(|error| format!("{}: {error}", path.display()))?;
     if text.trim().is_empty() {
         return Err(format!(
             "{} is empty; the command that should have written it probably failed",
             path.display()
         ));
     }
-    serde_json::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))
+    serde_json::from_str(&text).map_err(|error| printable(&format!("{}: {error}", path.display())).into())
 }
 
 fn print(value: &impl Serialize) -> Result<ExitCode, String> {

@@ -8,6 +8,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use rushkv_protocol::shell;
 use tracing::{info, warn};
 
 use crate::cluster::options::Security;
@@ -83,6 +84,7 @@ pub fn decide(loaded: &LoadedConfig) -> Result<Security, String> {
         return Ok(Security::Secured(tls));
     }
 
+    let quoted = shell::path(secret_path(loaded));
     let access = Access::read(&config.data_dir);
     let was_secured = config.data_dir.join(MARKER).exists() || access == Some(Access::Tls);
     // With a new secret, the other nodes and all clients would refuse this node.
@@ -90,7 +92,7 @@ pub fn decide(loaded: &LoadedConfig) -> Result<Security, String> {
         true => "set security.secret_file to the file that this node has used, or copy it from another node"
             .into(),
         false => {
-            format!("copy it from another node, or create it with: rushkvctl secret generate {secret_file}")
+            format!("copy it from another node, or create it with: rushkvctl secret generate {quoted}")
         }
     };
     // The first step has to be configured before the secret file is copied. Otherwise, a node that restarts in between
@@ -135,8 +137,8 @@ pub fn decide(loaded: &LoadedConfig) -> Result<Security, String> {
     }
     Err(format!(
         "addr = \"{}\": other hosts can connect to this address, so the nodes need a secret file; create it on one \
-         node with: rushkvctl secret generate {secret_file}; copy it to each other node with: scp {secret_file} \
-         NODE:{secret_file}; to let everyone who can connect read and change all data, set security.insecure = true",
+         node with: rushkvctl secret generate {quoted}; copy it to each other node with: scp {quoted} \
+         NODE:{quoted}; to let everyone who can connect read and change all data, set security.insecure = true",
         config.addr
     ))
 }
@@ -150,10 +152,10 @@ pub fn check(loaded: &LoadedConfig) -> Result<Vec<String>, String> {
     let file = secret_path(loaded);
     // Root can read every file, but the packaged service runs as another user.
     if rustix::process::geteuid().is_root() && !can_group_read(&file) {
-        let (file, dir) = (file.display(), file.parent().unwrap_or(Path::new("/")).display());
+        let (quoted, dir) = (shell::path(&file), shell::path(file.parent().unwrap_or(Path::new("/"))));
         return Err(format!(
-            "security.secret_file = \"{file}\": the service can't read it; run: chgrp --reference={dir} {file} && \
-             chmod g+r {file}"
+            "security.secret_file = {file:?}: the service can't read it; run: chgrp --reference={dir} {quoted} && \
+             chmod g+r {quoted}"
         ));
     }
     let mut warnings: Vec<String> =

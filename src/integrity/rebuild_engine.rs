@@ -81,7 +81,11 @@ pub(crate) fn open_engine(
 fn open_error(dir: &Path, error: &storage::Error) -> Error {
     match error {
         storage::Error::Corrupt { .. } => {
-            refused(format!("{}: the storage engine is corrupted: {error}: {START_OVER}", dir.display()))
+            let copied = "if this is a copy over an earlier copy, files of that one are left over; repeat it with rsync --delete; otherwise";
+            refused(format!(
+                "{}: the storage engine is corrupted: {error}: {copied}, {START_OVER}",
+                dir.display()
+            ))
         }
         _ => refused(error),
     }

@@ -192,13 +192,17 @@ pub(super) fn read_certificate(
     let unusable = |setting: &str, path: &Path, error: &dyn Display| {
         format!("{setting} = \"{}\": can't be used: {error}; specify a readable PEM file", path.display())
     };
-    let chain = CertificateDer::pem_file_iter(certificate)
-        .and_then(|chain| chain.collect::<Result<Vec<CertificateDer<'static>>, _>>())
+    let read = |setting, path| {
+        rushkv_protocol::input::read_pem(path).map_err(|error| unusable(setting, path, &error))
+    };
+    let chain = CertificateDer::pem_slice_iter(&read("tls.cert_file", certificate)?)
+        .collect::<Result<Vec<CertificateDer<'static>>, _>>()
         .map_err(|error| unusable("tls.cert_file", certificate, &error))?;
     if chain.is_empty() {
         return Err(unusable("tls.cert_file", certificate, &"it contains no certificate"));
     }
-    let key_der = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable("tls.key_file", key, &error))?;
+    let key_der = PrivateKeyDer::from_pem_slice(&read("tls.key_file", key)?)
+        .map_err(|error| unusable("tls.key_file", key, &error))?;
     let certified = CertifiedKey::from_der(chain, key_der, &rushkv_protocol::tls::provider());
     certified.map(|certified| Some(Arc::new(certified))).map_err(|error| {
         format!(

@@ -177,7 +177,8 @@ fn common_address_formats_are_accepted() {
         ("[::1", None),
         ("[::1]8080", None),
         ("300.0.0.1:1", None),
-        ("http://x:1", None),
+        ("http://x:1/\r", Some("x:1")),
+        ("https://x:1", None),
         ("a b", None),
     ] {
         let read = config::value::addr(written).ok().map(|addr| addr.to_string());
@@ -335,13 +336,35 @@ fn unreachable_address_is_a_warning() {
 }
 
 #[test]
+fn settings_take_the_forms_that_people_type() {
+    let values = |text: &str| {
+        let loaded = load(&Case { files: &[("rushkv.toml", text)], ..Case::default() }).expect("valid");
+        loaded.config
+    };
+    for (typed, clean) in [
+        ("bootstrap = 'False'", "bootstrap = false"),
+        ("weight = ' 2'", "weight = 2"),
+        ("zone = 'a '", "zone = 'a'"),
+        ("peers = 'http://a:1/, b,'", "peers = ['a:1', 'b:8080']"),
+        ("metrics.addr = 'OFF'", "metrics.addr = 'off'"),
+        ("storage.engine = 'Sled'", "storage.engine = 'sled'"),
+        ("log.level = 'WARNING, rushkv_raft = debug'", "log.level = 'warn,rushkv_raft=debug'"),
+        ("cluster.replace_after = '30 min'", "cluster.replace_after = '30m'"),
+        ("cluster.replace_empty_disks = true", "cluster.replace_empty_disks = 'on'"),
+        ("cluster.replace_empty_disks = false", "cluster.replace_empty_disks = 'off'"),
+    ] {
+        assert_eq!(values(typed), values(clean), "{typed}");
+    }
+}
+
+#[test]
 fn unreadable_files_are_named() {
     insta::assert_snapshot!(outcome(&Case { config: true, ..Case::default() }));
     let dir = TempDir::new().expect("temporary directory");
     let path = dir.path().join("rushkv.toml");
     fs::write(&path, b"zone = 'a'\n# \xff").expect("write");
     let problems = load_in(dir.path(), &Case::default()).expect_err("not UTF-8");
-    assert!(problems[0].to_string().contains("rushkv.toml:2:3: is not UTF-8"), "{}", problems[0]);
+    assert!(problems[0].to_string().contains("line 2 is not UTF-8"), "{}", problems[0]);
     fs::write(&path, vec![b'#'; 2 << 20]).expect("write");
     let problems = load_in(dir.path(), &Case::default()).expect_err("too large");
     assert!(problems[0].to_string().contains("is larger than"), "{}", problems[0]);
@@ -396,7 +419,7 @@ fn certificates_contain_all_hosts_at_which_clients_connect() {
         ("tls.names = ['a.example:8080']", "tls.names = [\"a.example:8080\"]: \"a.example:8080\" has a port"),
         ("tls.cert_file = 'cert.pem'", "tls.cert_file = \"cert.pem\": the key is missing"),
         ("tls.key_file = 'key.pem'", "tls.key_file = \"key.pem\": the certificate is missing"),
-        ("security.insecure = 'yes'", "security.insecure = \"yes\": is neither true nor false"),
+        ("security.insecure = 'ja'", "security.insecure = \"ja\": is neither true nor false"),
     ] {
         let problems = problems_of(text);
         assert!(problems.contains(problem), "{text}: {problems}");

@@ -2674,7 +2674,7 @@ func (*TxnOperation_Scan) isTxnOperation_Operation() {}
 
 type TxnScan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Either a prefix, or start (inclusive) and end (exclusive). They must contain the whole tag, as in "{jobs}/ready/".
+	// Either a prefix, or start (inclusive) and end (exclusive). They must contain the whole tag, as in "app/{jobs}/ready/".
 	Prefix []byte `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	Start  []byte `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
 	End    []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`

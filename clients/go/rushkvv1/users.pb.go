@@ -30,7 +30,8 @@ type User struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// What the user may do: the actions "read", "write" or both with a key prefix, such as "read,write app/*", or any of
-	// "monitor", "admin" and "backup", separated by commas. Everything else is denied.
+	// "monitor", "admin" and "backup", separated by commas. Everything else is denied. A prefix that could be a mistake,
+	// such as one with a "*", stands in double quotes: read "a*b"*.
 	Rules         [][]byte `protobuf:"bytes,2,rep,name=rules,proto3" json:"rules,omitempty"`
 	Tokens        []*Token `protobuf:"bytes,3,rep,name=tokens,proto3" json:"tokens,omitempty"`
 	unknownFields protoimpl.UnknownFields

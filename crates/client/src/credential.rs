@@ -1,7 +1,6 @@
 //! The token of a client. If it comes from a file, the client reads that again whenever a node rejects the token. The
 //! rejection then counts as temporary, so calls, watches and renewals continue as they do after any other.
 
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -35,8 +34,9 @@ struct Current {
 
 pub(crate) fn read_token(path: &Path) -> Result<Token, String> {
     let read = || -> Result<Token, Box<dyn std::error::Error>> {
-        let file = std::fs::File::open(path)?.take(2 * token::BYTES_MAX as u64);
-        Ok(std::io::read_to_string(file)?.trim().parse()?)
+        rushkv_protocol::input::check_path(path)?;
+        let file = std::fs::File::open(path)?;
+        Ok(rushkv_protocol::input::text(file, 4 * token::BYTES_MAX as u64)?.trim().parse()?)
     };
     read().map_err(|error| token::mask(&format!("reading the token file {}: {error}", path.display())).into())
 }

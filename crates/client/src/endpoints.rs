@@ -544,10 +544,8 @@ fn normalise(text: &str) -> Result<String> {
     if trimmed.starts_with('/') {
         return Err(malformed(text, &format!("to connect to a Unix socket, use unix:{trimmed}")));
     }
-    let host = trimmed.strip_prefix("http://").unwrap_or(trimmed).trim_end_matches('/');
-    if host.contains("://") {
-        return Err(malformed(text, "use host:port, or a URL that starts with rushkv://"));
-    }
+    let host = rushkv_protocol::address::bare(trimmed)
+        .map_err(|_| malformed(text, "use host:port, or a URL that starts with rushkv://"))?;
     let host = match host.strip_prefix(':') {
         // Accept `:8080`, which is a common notation for listen addresses. However, `::1` is an IPv6 address without
         // brackets.
@@ -570,6 +568,18 @@ fn normalise(text: &str) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn addresses_are_read_as_in_the_vectors() {
+        let lines = include_str!("../../../clients/vectors/forms.txt").lines();
+        for line in lines.filter_map(|line| line.strip_prefix("addresses \"")) {
+            let (text, expected) = line.split_once("\" ").unwrap();
+            let typed = crate::Client::builder().endpoint(&text.replace("\\r", "\r")).endpoints;
+            let read = typed.iter().map(|text| normalise(text)).collect::<Result<Vec<_>>>();
+            let read = read.ok().filter(|names| !names.is_empty()).map(|names| names.join(","));
+            assert_eq!(read.as_deref().unwrap_or("invalid"), expected, "{line}");
+        }
+    }
 
     #[test]
     fn normalises_endpoints() {

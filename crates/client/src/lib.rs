@@ -512,14 +512,14 @@ impl Client {
     /// Writes several keys, and returns one outcome per operation, in the same order.
     ///
     /// A batch is not all-or-nothing: if the precondition of an operation fails, the others are still applied. Only
-    /// operations on keys with the same tag, such as `{user:1}:name` and `{user:1}:email`, are promised to be applied
+    /// operations on keys with the same tag, such as `app/{user:1}:name` and `app/{user:1}:email`, are promised to be applied
     /// together and in order. For all or nothing, use a [transaction](Client::txn).
     ///
     /// ```no_run
     /// use rushkv_client::Write;
     ///
     /// # async fn example(client: rushkv_client::Client) -> rushkv_client::error::Result<()> {
-    /// let ops = [Write::put("{user:1}:name", "Alice"), Write::delete("{user:1}:email")];
+    /// let ops = [Write::put("app/{user:1}:name", "Alice"), Write::delete("app/{user:1}:email")];
     /// for (op, outcome) in ops.iter().zip(client.batch_write(&ops).await?) {
     ///     if let Err(error) = outcome {
     ///         eprintln!("{:?}: {error}", &op.key);

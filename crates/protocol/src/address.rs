@@ -77,6 +77,20 @@ impl HostPort {
     }
 }
 
+/// Removes what people type around an address: white space, `http://` and a `/` at the end.
+///
+/// # Errors
+///
+/// Fails if the address has another scheme.
+pub fn bare(text: &str) -> Result<&str, Invalid> {
+    let text = text.trim();
+    match text.split_once("://") {
+        None => Ok(text.trim_end_matches('/')),
+        Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => Ok(rest.trim_end_matches('/')),
+        Some((scheme, _)) => invalid(format!("starts with \"{}://\"", excerpt(scheme)), HINT),
+    }
+}
+
 /// Returns whether a host name stands for the loopback interface (RFC 6761).
 pub fn is_localhost(host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();

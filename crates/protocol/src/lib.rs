@@ -35,9 +35,11 @@ mod trust;
 // Helpers that all programs must use in the same way.
 pub mod hex;
 pub mod input;
+pub mod pattern;
 #[cfg(feature = "secret")]
 pub mod private_file;
 pub mod random;
+pub mod shell;
 pub mod units;
 
 pub use etag::Etag;

@@ -151,11 +151,8 @@ fn read_cas(path: &Path) -> Result<RootCertStore> {
         let message = format!("can't use the CA file {}: {problem}", path.display());
         Error::new(Reason::InvalidArgument, message)
     };
-    let pem = crate::input::open(path)
-        .and_then(std::io::read_to_string)
-        .map_err(|error| failed(&error.to_string()))?;
-    let certificates: Result<Vec<CertificateDer>, _> =
-        CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+    let pem = crate::input::read_pem(path).map_err(|error| failed(&error.to_string()))?;
+    let certificates: Result<Vec<CertificateDer>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     let mut cas = RootCertStore::empty();
     // System trust stores contain certificates that rustls does not support.
     cas.add_parsable_certificates(certificates.map_err(|error| failed(&error.to_string()))?);

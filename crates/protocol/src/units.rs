@@ -1,8 +1,8 @@
-//! Durations and sizes, as all programs and settings accept them.
+//! Durations, sizes and switches, as all programs and settings accept them. `clients/vectors/forms.txt` has the forms.
 
 use std::time::Duration;
 
-/// Why a text is not a duration or a size.
+/// Why a text is not a duration, a size or a switch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}; {hint}")]
 pub struct Invalid {
@@ -10,70 +10,108 @@ pub struct Invalid {
     pub hint: &'static str,
 }
 
-/// Units of time in milliseconds, starting with the largest.
-const TIMES: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
+const SECOND: u64 = 1_000_000_000;
 
-/// Parses a duration such as `500ms`, `1.5s`, `1h30m` or `90d`. A number alone means seconds.
+/// The names of each unit of time, and its nanoseconds, starting with the largest.
+const TIMES: [(&[&str], u64); 8] = [
+    (&["w", "week", "weeks"], 604_800 * SECOND),
+    (&["d", "day", "days"], 86_400 * SECOND),
+    (&["h", "hr", "hrs", "hour", "hours"], 3600 * SECOND),
+    (&["m", "min", "mins", "minute", "minutes"], 60 * SECOND),
+    (&["s", "sec", "secs", "second", "seconds"], SECOND),
+    (&["ms", "msec", "msecs", "millisecond", "milliseconds"], 1_000_000),
+    (&["us", "µs", "μs"], 1000),
+    (&["ns"], 1),
+];
+
+/// Parses a duration such as `500ms`, `1.5s`, `1h30m` or `7 days`, and rounds it down to milliseconds. A number alone means seconds.
 pub fn duration(text: &str) -> Result<Duration, Invalid> {
     const HINT: &str = "use a number with ms, s, m, h or d, such as 30s or 1h30m";
-    let (text, mut total) = (text.trim(), 0_u64);
-    let mut rest = text;
+    let text = text.trim();
+    let (mut rest, mut nanoseconds) = (text, 0_u128);
     loop {
-        let (number, unit, after) = split(rest);
-        let known = TIMES.iter().find(|(name, _)| *name == unit).map(|(_, factor)| *factor);
-        let factor = known.or((number == text).then_some(1000));
-        total = total.saturating_add(scale(number, unit, factor, HINT)?);
+        let (number, unit, after) = split(rest)?;
+        if unit == "M" {
+            return Err(Invalid {
+                message: "has the unit \"M\", which can mean minutes or months".into(),
+                hint: HINT,
+            });
+        }
+        let known = TIMES.iter().find(|(names, _)| names.contains(&unit.to_lowercase().as_str()));
+        let factor = known.map(|(_, factor)| *factor).or((number == text).then_some(SECOND));
+        nanoseconds = nanoseconds.saturating_add(scale(number, unit, factor, HINT)?);
         if after.is_empty() {
-            return Ok(Duration::from_millis(total));
+            return whole(nanoseconds, 1_000_000, HINT).map(Duration::from_millis);
         }
         rest = after;
     }
 }
 
-/// Parses a number of bytes such as `128`, `1.5GiB` or `10 GB`, in upper or lower case. KB, MB, GB and TB are powers of
-/// 1000. KiB, MiB, GiB and TiB are powers of 1024, and so are K, M, G and T.
+/// Parses a number of bytes such as `128`, `1.5GiB` or `10 GB`, in upper or lower case. KB to PB are powers of
+/// 1000. KiB to PiB are powers of 1024, and so are K to P.
 pub fn size(text: &str) -> Result<u64, Invalid> {
     const HINT: &str = "use a number of bytes, or a size such as 128MiB or 1GB";
-    let (number, unit, after) = split(text.trim());
+    let (number, unit, after) = split(text.trim())?;
     let lower = unit.to_ascii_lowercase();
-    let prefixed =
-        (1..).zip(['k', 'm', 'g', 't']).find_map(|(power, prefix)| match lower.strip_prefix(prefix)? {
+    let prefixed = (1..).zip(['k', 'm', 'g', 't', 'p']).find_map(|(power, prefix)| {
+        match lower.strip_prefix(prefix)? {
             "" | "i" | "ib" => Some(1024_u64.pow(power)),
             "b" => Some(1000_u64.pow(power)),
             _ => None,
-        });
-    let bytes = scale(number, unit, prefixed.or(["", "b"].contains(&&*lower).then_some(1)), HINT)?;
+        }
+    });
+    let factor = prefixed.or(["", "b", "byte", "bytes"].contains(&&*lower).then_some(1));
+    let bytes = whole(scale(number, unit, factor, HINT)?, 1, HINT)?;
     after.is_empty().then_some(bytes).ok_or(Invalid { message: "is not a valid size".into(), hint: HINT })
 }
 
+/// Parses `true`, `on`, `yes` or `1`, or their opposites, in upper or lower case. `t` and `f` are those of Go's flags.
+pub fn switch(text: &str) -> Result<bool, Invalid> {
+    match text.trim().to_ascii_lowercase().as_str() {
+        "true" | "t" | "on" | "yes" | "1" => Ok(true),
+        "false" | "f" | "off" | "no" | "0" => Ok(false),
+        _ => Err(Invalid { message: "is neither true nor false".into(), hint: "use true or false" }),
+    }
+}
+
 /// Returns the number at the start of a text, the letters that follow it, and the rest.
-fn split(text: &str) -> (&str, &str, &str) {
+fn split(text: &str) -> Result<(&str, &str, &str), Invalid> {
     let (number, rest) =
         text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+    if rest.starts_with(',') {
+        let message = "has a comma, which can separate thousands or decimals".into();
+        return Err(Invalid { message, hint: "write 1500 or 1.5" });
+    }
     let rest = rest.trim_start();
     let (unit, rest) = rest.split_at(rest.find(|c: char| !c.is_alphabetic()).unwrap_or(rest.len()));
-    (number, unit, rest.trim_start())
+    Ok((number, unit, rest.trim_start()))
 }
 
 /// Multiplies a decimal number by the factor of its unit, and rounds down.
-fn scale(number: &str, unit: &str, factor: Option<u64>, hint: &'static str) -> Result<u64, Invalid> {
+fn scale(number: &str, unit: &str, factor: Option<u64>, hint: &'static str) -> Result<u128, Invalid> {
     let invalid = |message: &str| Invalid { message: message.into(), hint };
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits: u128 =
         [whole, fraction].concat().parse().map_err(|_| invalid("does not start with a number"))?;
     let factor = factor.ok_or_else(|| invalid(&format!("has the unknown unit {unit:?}")))?;
     let divisor = u32::try_from(fraction.len()).ok().and_then(|places| 10_u128.checked_pow(places));
-    let scaled = digits.checked_mul(factor.into()).zip(divisor).map(|(product, divisor)| product / divisor);
-    // Zero often means "never" or "no limit".
-    if scaled == Some(0) && digits > 0 {
-        return Err(invalid("is too small"));
+    match digits.checked_mul(factor.into()).zip(divisor).map(|(product, divisor)| product / divisor) {
+        Some(0) if digits > 0 => Err(invalid("is too small")),
+        scaled => scaled.ok_or_else(|| invalid("is too large")),
     }
-    scaled.and_then(|it| u64::try_from(it).ok()).ok_or_else(|| invalid("is too large"))
 }
 
-/// Formats seconds in the largest unit that divides them evenly.
+/// Returns how many whole units an amount has. It is never rounded to 0, which often means "never" or "no limit".
+fn whole(amount: u128, unit: u128, hint: &'static str) -> Result<u64, Invalid> {
+    match u64::try_from(amount / unit) {
+        Ok(0) if amount > 0 => Err(Invalid { message: "is too small".into(), hint }),
+        units => units.map_err(|_| Invalid { message: "is too large".into(), hint }),
+    }
+}
+
+/// Formats seconds in the largest unit up to days that divides them evenly.
 pub fn show_seconds(seconds: u64) -> String {
-    let units = TIMES[..4].iter().map(|(name, ms)| (*name, ms / 1000));
+    let units = TIMES[1..5].iter().map(|(names, nanoseconds)| (names[0], nanoseconds / SECOND));
     show(seconds, units, "s")
 }
 
@@ -117,52 +155,27 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_parsed() {
-        let valid = [
-            ("0", 0),
-            ("3", 3000),
-            ("500ms", 500),
-            ("1.5s", 1500),
-            ("1h30m", 5_400_000),
-            (" 0.5 d", 43_200_000),
-        ];
-        for (text, ms) in valid {
-            assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
-        }
-        for text in [
-            "",
-            "s",
-            ".",
-            "0.0001s",
-            "-1s",
-            "1w",
-            "1M",
-            "1h30",
-            "1.2.3s",
-            "1 2",
-            "1s;",
-            "99999999999999999999d",
-        ] {
-            assert!(duration(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn sizes_are_parsed() {
-        for (text, bytes) in
-            [("128", 128), ("4k", 4096), ("4KB", 4000), ("1 mib", 1 << 20), ("1.5Gi", 3 << 29)]
-        {
-            assert_eq!(size(text), Ok(bytes), "{text}");
-        }
-        for text in ["", "k", "-1", "1x", "1k2", "1kbb", "18446744073709551615k"] {
-            assert!(size(text).is_err(), "{text}");
+    fn all_forms_are_read_as_in_the_vectors() {
+        for line in include_str!("../../../clients/vectors/forms.txt").lines().skip(1) {
+            let [kind, text, expected] = line.split('"').collect::<Vec<_>>()[..] else { panic!("{line}") };
+            let text = text.replace("\\r", "\r");
+            let read = match kind.trim() {
+                "time" => duration(&text).ok().map(|time| time.as_millis().to_string()),
+                "size" => size(&text).ok().map(|bytes| bytes.to_string()),
+                "switch" => switch(&text).ok().map(|is_on| is_on.to_string()),
+                // The client tests these.
+                "addresses" => continue,
+                _ => panic!("{line}"),
+            };
+            assert_eq!(read.as_deref().unwrap_or("invalid"), expected.trim(), "{line}");
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn what_is_shown_can_be_parsed(value in 0..1_u64 << 40, shift in 0..12, text: String) {
+        fn what_is_shown_can_be_parsed(value in 0..1_u64 << 40, shift in 0..12_u32, text: String) {
             assert_eq!(size(&show_size(value << shift)), Ok(value << shift));
+            assert!(size(&rounded_size(value << shift)).unwrap().abs_diff(value << shift) <= (value << shift) / 16);
             assert_eq!(duration(&show_seconds(value * 60)), Ok(Duration::from_secs(value * 60)));
             let _must_not_panic = (size(&text), duration(&text));
         }

@@ -14,8 +14,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use rushkv_protocol::prefix_end;
 use rushkv_protocol::token::{TokenHash, USER_HEADER, is_same_header};
+use rushkv_protocol::{prefix_end, shell};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::codegen::http::{HeaderMap, HeaderValue, header};
@@ -323,12 +323,12 @@ impl Session {
                 format!("{problem}; use the token of an administrator, or on a node, unset RUSHKV_URL");
             return Error::new(Reason::PermissionDenied, message);
         }
-        let rule = quote(&Rule::new(action, shortened(keys.prefix())).text());
+        let hint = match shell::word(Rule::new(action, shortened(keys.prefix())).typed_text()) {
+            Some(rule) => format!("to allow more, run: rushkvctl user allow {user} --add {rule}"),
+            None => "a shell can't pass a zero byte, so allow a prefix that ends before it".into(),
+        };
         // The usual cause is a wrong prefix in the application, which the present rules reveal.
-        let rules = describe_rules(&self.login.user.rules);
-        let message = format!(
-            "{problem}; it has {rules}; to allow more, run: rushkvctl user allow {user} --add {rule}"
-        );
+        let message = format!("{problem}; it has {}; {hint}", describe_rules(&self.login.user.rules));
         Error::new(Reason::PermissionDenied, message)
     }
 }
@@ -372,7 +372,8 @@ impl<'a> Keys<'a> {
 /// Names the first rules of a user for an error.
 fn describe_rules(rules: &Rules) -> String {
     const SHOWN: usize = 3;
-    let shown: Vec<String> = rules.0.iter().take(SHOWN).map(|rule| quote(shortened(&rule.text()))).collect();
+    let shown: Vec<String> =
+        rules.0.iter().take(SHOWN).map(|rule| quote(shortened(&rule.typed_text()))).collect();
     match rules.0.len() {
         0 => "no rules".to_string(),
         1 => format!("only the rule {}", shown[0]),
@@ -386,7 +387,7 @@ fn shortened(key: &[u8]) -> &[u8] {
     &key[..key.len().min(EXCERPT_BYTES_MAX)]
 }
 
-/// Quotes an argument of a command for a shell.
+/// Quotes a key or a rule in the text of an error.
 fn quote(text: &[u8]) -> String {
     let is_printable = |letter: char| !letter.is_control() && letter != '\'';
     match std::str::from_utf8(text) {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tonic::{Request, Status};
 
 use super::kv::respond as respond_routed;
-use super::users::{quota_limits, rules, token_hash};
+use super::users::{parse_rules, quota_limits, token_hash};
 use super::{NodeService, RpcResult, respond};
 use crate::access::Action;
 use crate::api::admission::origin::Origin;
@@ -287,7 +287,7 @@ fn user(saved: v1::SavedUser) -> Result<User> {
     };
     Ok(User {
         name: saved.name,
-        rules: rules(&saved.rules)?,
+        rules: parse_rules(&saved.rules, crate::access::Rule::parse)?,
         tokens: saved.tokens.iter().map(token).collect::<Result<_>>()?,
     })
 }

@@ -50,7 +50,7 @@ impl<N: ControlPlane> Cluster for Service<N> {
         };
         if let Some(login) = Caller::of(&request).login() {
             response.user.clone_from(&login.user.name);
-            response.rules = login.user.rules.0.iter().map(|rule| rule.text().into()).collect();
+            response.rules = login.user.rules.0.iter().map(|rule| rule.typed_text().into()).collect();
         }
         respond(self.node.served_cluster().map(|cluster_id| v1::IdentifyResponse { cluster_id, ..response }))
     }

@@ -133,12 +133,16 @@ impl Users for NodeService {
     }
 }
 
-pub(super) fn rules(texts: &[Bytes]) -> Result<Rules> {
+fn rules(texts: &[Bytes]) -> Result<Rules> {
+    parse_rules(texts, Rule::parse_typed)
+}
+
+pub(super) fn parse_rules(texts: &[Bytes], parse: fn(&[u8]) -> Result<Rule, String>) -> Result<Rules> {
     check_size("the user has", texts.len(), RULES_PER_USER_MAX, "rules")?;
     let parse = |text: &Bytes| {
         check_size("the rule is", text.len(), RULES_BYTES_MAX, "bytes")?;
         let in_rule = |why| invalid(format!("rule {:?}: {why}", excerpt(&String::from_utf8_lossy(text))));
-        Rule::parse(text).map_err(in_rule)
+        parse(text).map_err(in_rule)
     };
     Ok(Rules(texts.iter().map(parse).collect::<Result<_>>()?))
 }
@@ -195,7 +199,7 @@ fn user(user: &Arc<User>) -> v1::User {
     };
     v1::User {
         name: user.name.clone(),
-        rules: user.rules.0.iter().map(|rule| rule.text().into()).collect(),
+        rules: user.rules.0.iter().map(|rule| rule.typed_text().into()).collect(),
         tokens: user.tokens.iter().map(token).collect(),
     }
 }

@@ -196,7 +196,7 @@ fn differences(old: Option<&User>, new: &User) -> Vec<Difference> {
     let old = old.unwrap_or(&nobody);
     for (action, one, other) in [("add rule", new, old), ("remove rule", old, new)] {
         let rules = one.rules.0.iter().filter(|rule| !other.rules.0.contains(rule));
-        all.extend(rules.map(|rule| (action, String::from_utf8_lossy(&rule.text()).into_owned())));
+        all.extend(rules.map(|rule| (action, String::from_utf8_lossy(&rule.typed_text()).into_owned())));
     }
     for (action, one, other) in [("add token", new, old), ("revoke token", old, new)] {
         let tokens = one.tokens.iter().filter(|token| find(other, token).is_none());

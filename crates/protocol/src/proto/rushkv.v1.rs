@@ -478,7 +478,7 @@ pub mod txn_operation {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TxnScan {
-    /// Either a prefix, or start (inclusive) and end (exclusive). They must contain the whole tag, as in "{jobs}/ready/".
+    /// Either a prefix, or start (inclusive) and end (exclusive). They must contain the whole tag, as in "app/{jobs}/ready/".
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "2")]
@@ -5715,7 +5715,8 @@ pub struct User {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// What the user may do: the actions "read", "write" or both with a key prefix, such as "read,write app/*", or any of
-    /// "monitor", "admin" and "backup", separated by commas. Everything else is denied.
+    /// "monitor", "admin" and "backup", separated by commas. Everything else is denied. A prefix that could be a mistake,
+    /// such as one with a "*", stands in double quotes: read "a*b"*.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub rules: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(message, repeated, tag = "3")]

@@ -17,6 +17,7 @@ pub use authority::{Authority, Issued, PEER_NAME};
 
 use crate::hex::{decode, encode, is_placeholder, random};
 use crate::private_file::{PrivateFile, directory_of};
+use crate::shell;
 
 /// Start of each line that contains a secret. The number is the version of the format.
 const PREFIX: &str = "rushkv-secret-1-";
@@ -158,11 +159,11 @@ pub fn read(path: &Path) -> Result<Option<Vec<Secret>>, Invalid> {
     if file.metadata().map_err(failed)?.mode() & 0o007 != 0 {
         return Err(invalid(
             "can be accessed by every user of this machine",
-            format!("run: chmod o= {}; {KUBERNETES_HINT}", path.display()),
+            format!("run: chmod o= {}; {KUBERNETES_HINT}", shell::path(path)),
         ));
     }
     let mut content = Vec::new();
-    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut content).map_err(failed)?;
+    crate::input::decoded(file).take(FILE_BYTES_MAX + 1).read_to_end(&mut content).map_err(failed)?;
     if content.len() as u64 > FILE_BYTES_MAX {
         return Err(invalid(format!("is larger than {FILE_BYTES_MAX} bytes"), "specify a secret file"));
     }
@@ -180,10 +181,11 @@ fn unreadable(path: &Path, error: &io::Error) -> Invalid {
     let user = rustix::process::geteuid().as_raw();
     let hint = match error.kind() {
         ErrorKind::PermissionDenied if path.symlink_metadata().is_ok() => {
-            format!("run: chown {user} {}; {KUBERNETES_HINT}", path.display())
+            format!("run: chown {user} {}; {KUBERNETES_HINT}", shell::path(path))
         }
         ErrorKind::PermissionDenied => format!("let the user {user} access its directory"),
         ErrorKind::NotFound => "it is a link to a missing file; replace it".to_string(),
+        ErrorKind::InvalidInput => "specify a secret file".to_string(),
         _ => "copy it from another node".to_string(),
     };
     invalid(format!("can't be read: {error}"), hint)

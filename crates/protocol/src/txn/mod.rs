@@ -20,10 +20,10 @@ use crate::{Etag, Keys, Outcome, Record, Write};
 /// ```
 /// # use rushkv_protocol::{Condition, Op, Txn, Write};
 /// let upgrade = Txn::default()
-///     .when(Condition::Value("{u1}/plan".into(), "free".into()))
-///     .then(Write::put("{u1}/plan", "pro"))
-///     .then(Write::add("{u1}/credits", 100))
-///     .otherwise(Op::Get("{u1}/plan".into()));
+///     .when(Condition::Value("app/{u1}/plan".into(), "free".into()))
+///     .then(Write::put("app/{u1}/plan", "pro"))
+///     .then(Write::add("app/{u1}/credits", 100))
+///     .otherwise(Op::Get("app/{u1}/plan".into()));
 /// assert!(upgrade.check().is_ok());
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -201,7 +201,7 @@ impl Txn {
         check_size("the keys of the transaction have", self.tags().len(), TXN_TAGS_MAX, "tags").map_err(
             |error| {
                 let hint =
-                    "use fewer keys, or give some the same tag in braces, as in {bank}/alice and {bank}/bob";
+                    "use fewer keys, or give some the same tag in braces, as in app/{bank}/alice and app/{bank}/bob";
                 Error { message: format!("{error}; {hint}"), ..error }
             },
         )

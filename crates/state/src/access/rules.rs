@@ -6,7 +6,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
 use rushkv_base::limits::{KEY_BYTES_MAX, check_size};
 use rushkv_protocol::error::excerpt;
-use rushkv_protocol::prefix_end;
+use rushkv_protocol::{pattern, prefix_end};
 
 /// Something that a rule can allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,7 +84,41 @@ impl Rule {
         Rule { actions: vec![action], prefix: Bytes::copy_from_slice(prefix) }
     }
 
-    /// Parses the text of a rule.
+    /// Parses a rule as people type it. See [`pattern`] for the prefix.
+    ///
+    /// # Errors
+    /// Returns what is wrong or ambiguous, and how to fix it.
+    pub fn parse_typed(text: &[u8]) -> Result<Rule, String> {
+        let mut exact = Vec::new();
+        let mut rest = text.trim_ascii();
+        loop {
+            let length = rest.iter().position(|byte| *byte == b',' || byte.is_ascii_whitespace());
+            let (name, after) = rest.split_at(length.unwrap_or(rest.len()));
+            exact.extend(name.to_ascii_lowercase());
+            rest = after.trim_ascii_start();
+            let Some(next) = rest.strip_prefix(b",") else { break };
+            exact.push(b',');
+            rest = next.trim_ascii_start();
+        }
+        if !rest.is_empty() {
+            // A wrong action is the better explanation.
+            Rule::parse(&[&exact[..], b" *"].concat())?;
+            exact.extend([b" ", pattern::parse(rest)?, b"*"].concat());
+        }
+        Rule::parse(&exact)
+    }
+
+    /// Returns the text that [`Rule::parse_typed`] reads as this rule.
+    pub fn typed_text(&self) -> Vec<u8> {
+        let mut text = self.text();
+        if let Some(space) = text.iter().position(|byte| *byte == b' ') {
+            text.truncate(space + 1);
+            text.extend(pattern::show(&self.prefix));
+        }
+        text
+    }
+
+    /// Parses the text of a rule as it is stored: each byte after the first space belongs to the prefix.
     ///
     /// # Errors
     /// Returns what is wrong with the text and how to fix it.
@@ -216,6 +250,24 @@ mod tests {
 
     fn rules(texts: &[&str]) -> Rules {
         Rules(texts.iter().map(|text| Rule::parse(text.as_bytes()).unwrap()).collect())
+    }
+
+    #[test]
+    fn a_typed_rule_has_its_plain_meaning_or_is_refused() {
+        for typed in ["read, write app/*", " Write,read  app/* \r", "read , write\t\"app/\"*"] {
+            assert_eq!(Rule::parse_typed(typed.as_bytes()), Rule::parse(b"read,write app/*"), "{typed}");
+        }
+        for typed in ["read write app/*", "read app/*, write app/*", "read app/**", "read,", "monitor a/*"] {
+            Rule::parse_typed(typed.as_bytes()).unwrap_err();
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_stored_rule_can_be_typed_back(prefix in "(write|[a/ *\",\n]){0,5}") {
+            let rule = Rule::parse(format!("read {prefix}*").as_bytes()).unwrap();
+            prop_assert_eq!(Rule::parse_typed(&rule.typed_text()), Ok(rule));
+        }
     }
 
     #[test]

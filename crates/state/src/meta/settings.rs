@@ -123,7 +123,9 @@ impl Setting {
     /// Returns a hint that describes valid values.
     pub fn parse(self, text: &str) -> Result<u64, String> {
         let Format { unit, zero, .. } = self.format();
-        if zero == Some(text) {
+        let text = text.trim();
+        let is_off = |word: &str| word == "off" && units::switch(text) == Ok(false);
+        if zero.is_some_and(|word| word.eq_ignore_ascii_case(text) || is_off(word)) {
             return Ok(0);
         }
         let value = match unit {
@@ -132,7 +134,7 @@ impl Setting {
                 units::duration(text).ok().filter(|it| it.subsec_nanos() == 0).map(|it| it.as_secs())
             }
             Unit::Bytes => units::size(text).ok(),
-            Unit::Switch => (text == "on").then_some(1),
+            Unit::Switch => (units::switch(text) == Ok(true)).then_some(1),
         };
         self.check(value.ok_or_else(|| self.hint())?)
     }
@@ -211,7 +213,7 @@ mod tests {
             assert_eq!(setting.show(value), shown);
             assert_eq!(setting.parse(shown), Ok(value));
         }
-        for invalid in ["", "m", "-1m", "10w", "18446744073709551615d", "366d", "OFF"] {
+        for invalid in ["", "m", "-1m", "10y", "18446744073709551615d", "366d", "on"] {
             let hint = Setting::ReplaceAfter.parse(invalid).unwrap_err();
             assert!(hint.starts_with("use a value"), "{invalid}: {hint}");
         }

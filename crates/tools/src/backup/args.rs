@@ -32,6 +32,7 @@ pub enum Command {
     /// Create the key that encrypts and authenticates backups
     GenerateKey {
         /// The file to create; the other commands use /etc/rushkv/backup.key if it exists
+        #[arg(value_parser = text::path())]
         file: PathBuf,
     },
     /// Save the whole cluster as of one instant, while it serves

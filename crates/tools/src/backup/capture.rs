@@ -285,8 +285,9 @@ fn check_history(catalog: &Catalog, cluster: &Cut, term: u32) -> Result<()> {
     match catalog.timeline.0.last() {
         Some(newest) if is_ahead(&newest.name) => Err(refused(format!(
             "the point {} in {target} has writes that this cluster does not have; if the cluster was reset on purpose, run \
-             rushkvctl backup create {target} --take-over; if it is a copy, use another directory or prefix",
+             rushkvctl backup create {} --take-over; if it is a copy, use another directory or prefix",
             newest.time(),
+            rushkv_protocol::shell::path(catalog.target.to_string()),
             target = catalog.target
         ))),
         _ => Ok(()),

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use rushkv_protocol::proto::v1::Cut;
+use rushkv_protocol::shell;
 
 use super::format::{self, Claim};
 use super::key::{Key, KeyId};
@@ -112,7 +113,8 @@ impl Identity {
         if self.claim.is_none() && was_used {
             return Err(refused(format!(
                 "{target} is missing or empty, but this cluster has made backups there; mount it again; if they are gone, \
-                 run rushkvctl backup create {target} --start-over"
+                 run rushkvctl backup create {} --start-over",
+                shell::path(target.to_string())
             )));
         }
         Ok(())
@@ -127,7 +129,8 @@ impl Identity {
         };
         Err(Fault::Damage(format!(
             "{url} is no longer the target {opened:08x}, but {found}; mount it again; if it is gone, run rushkvctl \
-             backup create {url} --start-over, and restart backup run",
+             backup create {} --start-over, and restart backup run",
+            shell::path(&self.url),
             url = self.url
         )))
     }
@@ -150,8 +153,9 @@ impl Identity {
         };
         let hint = match self.is_related(cluster) {
             true => format!(
-                "if this one has replaced that one for good, run rushkvctl backup create {url} --take-over; for a drill, \
-                 use another directory or prefix"
+                "if this one has replaced that one for good, run rushkvctl backup create {} --take-over; for a drill, \
+                 use another directory or prefix",
+                shell::path(url)
             ),
             false => {
                 "if this one is new, restore it from them; otherwise, use another directory or prefix".into()

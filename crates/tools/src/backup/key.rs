@@ -55,7 +55,9 @@ impl Key {
         if args.no_key {
             return Ok(Key::public());
         }
-        let variable = std::env::var_os(FILE_VARIABLE).filter(|path| !path.is_empty()).map(Into::into);
+        let variable = std::env::var_os(FILE_VARIABLE)
+            .filter(|path| !path.as_encoded_bytes().trim_ascii().is_empty())
+            .map(Into::into);
         match args.key_file.clone().or(variable) {
             Some(path) => Key::read(&path),
             // A file that exists but can't be read is an error, and so is a link to a missing one.
@@ -71,11 +73,12 @@ impl Key {
         let metadata = file.metadata().map_err(failed)?;
         if metadata.is_file() && metadata.mode() & 0o007 != 0 {
             return Err(Fault::Local(format!(
-                "the backup key {name} can be accessed by every user of this machine; run: chmod o= {name}"
+                "the backup key {name} can be accessed by every user of this machine; run: chmod o= {}",
+                rushkv_protocol::shell::path(path)
             )));
         }
         let mut content = Vec::new();
-        file.take(FILE_BYTES_MAX).read_to_end(&mut content).map_err(failed)?;
+        input::decoded(file).take(FILE_BYTES_MAX).read_to_end(&mut content).map_err(failed)?;
         let text = String::from_utf8_lossy(&content);
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         match lines.map(|line| hex::decode(PREFIX, line)).collect::<Vec<_>>()[..] {

@@ -72,8 +72,8 @@ const TXN_EXAMPLES: &str = r"Conditions:
   txn -o json with a scan, and the highest mod_revision among them.
 
 Example:
-  rushkv-cli txn --if '{u1}/plan value free' \
-      --then 'put {u1}/plan pro' --then 'incr {u1}/credits 100' --else 'get {u1}/plan'";
+  rushkv-cli txn --if 'app/{u1}/plan value free' \
+      --then 'put app/{u1}/plan pro' --then 'incr app/{u1}/credits 100' --else 'get app/{u1}/plan'";
 
 const SNAPSHOT_EXAMPLES: &str = r"Example:
   id=$(rushkv-cli snapshot --prefix account/ --prefix total)
@@ -94,7 +94,7 @@ pub struct Args {
     pub common: Common,
 
     /// Run the commands in --commands or, without it, those on stdin
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", hide_default_value = true, hide_possible_values = true, value_name = "BOOL", value_parser = crate::terminal::go_flags::boolean, action = clap::ArgAction::Set)]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", hide_default_value = true, hide_possible_values = true, value_name = "BOOL", value_parser = units::switch, action = clap::ArgAction::Set)]
     pub batch: bool,
 
     /// Commands to run, separated by `;`
@@ -140,7 +140,7 @@ pub enum Command {
     Persist(Persist),
     /// Run several operations, all or none; exits with 4 if a condition does not hold
     ///
-    /// Up to 128 keys can be anywhere; keys with the same tag in braces, such as {bank}/alice, count as one.
+    /// Up to 128 keys can be anywhere; keys with the same tag in braces, such as app/{bank}/alice, count as one.
     /// Operations are put, get, delete, touch, persist, incr and scan, written as in a batch.
     /// If one of them fails, none has an effect, and the exit code is 1.
     ///
@@ -423,7 +423,7 @@ pub struct Watch {
     ///
     /// The position is saved after each output. If the process is killed in between, these changes are printed again,
     /// or the watch starts with a reset.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = text::path())]
     pub position_file: Option<PathBuf>,
     /// Exit after this many records and changes; with --position-file, at the next position after them
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -585,7 +585,7 @@ pub struct Import {
     /// The file or pipe to read; `-` is stdin
     pub file: PathBuf,
     /// The format of the file
-    #[arg(long, value_enum, default_value_t = ImportFormat::Jsonl)]
+    #[arg(long, value_enum, ignore_case = true, default_value_t = ImportFormat::Jsonl)]
     pub format: ImportFormat,
     /// With --format etcd, leave out the keys that have a lease or are too large, instead of failing
     #[arg(long)]
@@ -616,6 +616,7 @@ pub struct Import {
 #[derive(Debug, Clone, PartialEq, ClapArgs)]
 pub struct Export {
     /// The file to write; `-` is stdout
+    #[arg(value_parser = text::path())]
     pub file: PathBuf,
     /// Export only keys with this prefix
     #[arg(long, value_name = "PREFIX")]
@@ -639,6 +640,7 @@ pub struct Export {
 #[derive(Debug, Clone, PartialEq, ClapArgs)]
 pub struct Credentials {
     /// The directory for the files; it is created if necessary
+    #[arg(value_parser = text::path())]
     pub dir: PathBuf,
 }
 

@@ -193,13 +193,8 @@ impl Session {
     /// Runs the commands from stdin. Each line is a batch line if `is_batch` is set, and a single command otherwise.
     async fn stdin(&mut self, is_batch: bool) -> Outcome {
         let mut first_failure = 0;
-        let mut line = String::new();
-        for number in 1.. {
-            line.clear();
-            let read = std::io::stdin().read_line(&mut line);
-            if read.map_err(|error| Fault::local("reading stdin", error))? == 0 {
-                break;
-            }
+        for (number, line) in (1..).zip(batch::line::of_stdin()) {
+            let line = line?;
             let commands = if is_batch { batch::line::split(&line) } else { vec![line.as_str()] };
             for command in commands {
                 if !self.next(command, ("line", number), &mut first_failure).await? {

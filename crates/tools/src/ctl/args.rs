@@ -229,7 +229,7 @@ pub struct PlanFlags {
 #[derive(Debug, Clone, PartialEq, clap::Args)]
 pub struct Join {
     /// Address of the node
-    #[arg(value_name = "HOST:PORT")]
+    #[arg(value_name = "HOST:PORT", value_parser = text::address)]
     pub address: String,
     #[command(flatten)]
     pub flags: PlanFlags,
@@ -359,7 +359,7 @@ pub enum Node {
         /// Name of the failed node
         node: String,
         /// Address of a new node, which joins as with `rushkvctl cluster join`
-        #[arg(value_name = "HOST:PORT")]
+        #[arg(value_name = "HOST:PORT", value_parser = text::address)]
         address: Option<String>,
         #[command(flatten)]
         flags: PlanFlags,
@@ -411,6 +411,7 @@ pub enum Secret {
     /// Copy the file to every node, and keep one safe copy for restores. Whoever can read it controls the cluster.
     Generate {
         /// The file to create
+        #[arg(value_parser = text::path())]
         file: PathBuf,
     },
     /// Replace the secret of a running cluster in two steps

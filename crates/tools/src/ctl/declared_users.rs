@@ -81,11 +81,13 @@ pub(super) async fn apply(
 /// Reads the file and all of its token files.
 fn read(file: &Path, flags: v1::ApplyUsersRequest) -> Result<v1::ApplyUsersRequest, Fault> {
     let failed = |error| Fault::local(format!("reading {}", file.display()), error);
-    let text = input::open(file).and_then(std::io::read_to_string).map_err(failed)?;
+    let text = input::read_text(file).map_err(failed)?;
     let Declaration { users, quotas } =
         parse(&text).map_err(|why| Fault::Usage(format!("{}: {why}", file.display())))?;
     let dir = file.parent().filter(|_| !input::is_stdin(file)).unwrap_or(Path::new(""));
     let hash = |path: &PathBuf| {
+        input::check_path(path)
+            .map_err(|why| Fault::Usage(format!("{}: {path:?}: {why}", file.display())))?;
         let token = read_token(&dir.join(path))?;
         // The cluster stores a fast hash, which would not protect a password.
         if !token.has_standard_form() {

@@ -2,14 +2,14 @@
 
 use serde_json::json;
 
-use super::users::{print, quoted, warn};
+use super::users::{print, warn};
 use crate::terminal::table::{Column, column};
 use crate::terminal::text::size;
 use crate::terminal::{Cell, Fault, Outcome, Printer};
 use rushkv_client::Client;
 use rushkv_client::error::{Error, Reason};
 use rushkv_protocol::proto::v1;
-use rushkv_protocol::units;
+use rushkv_protocol::{pattern, shell, units};
 
 pub const EXAMPLES: &str = "Examples:
   rushkvctl quota set 'app/*' 10GiB
@@ -51,16 +51,22 @@ pub enum Command {
 }
 
 /// Accepts a prefix as rules have it, too. An empty word is more likely an unset variable than all keys.
-pub(super) fn prefix(pattern: &str) -> Result<String, String> {
-    match pattern {
-        "" => Err("the prefix is empty; for all keys, use '*'".into()),
-        _ => Ok(pattern.strip_suffix('*').unwrap_or(pattern).into()),
-    }
+pub(super) fn prefix(text: &str) -> Result<String, String> {
+    let text = match text.trim() {
+        "" => return Err("the prefix is empty; for all keys, use '*'".into()),
+        text if text.ends_with('*') => text.to_string(),
+        text => format!("{text}*"),
+    };
+    Ok(String::from_utf8_lossy(pattern::parse(text.as_bytes())?).into())
+}
+
+fn pattern_of(prefix: &str) -> String {
+    String::from_utf8_lossy(&pattern::show(prefix.as_bytes())).into()
 }
 
 /// Needs a unit, because a forgotten one, or 0 for "unlimited", would stop all writes of a team.
 pub(super) fn limit(text: &str) -> Result<u64, String> {
-    let bytes = units::size(text).ok().filter(|_| text.ends_with(char::is_alphabetic));
+    let bytes = units::size(text).ok().filter(|_| text.trim_end().ends_with(char::is_alphabetic));
     bytes.ok_or_else(|| "use a size with a unit, such as 500MiB or 10GB".into())
 }
 
@@ -79,7 +85,7 @@ pub(super) async fn run(command: Command, client: &Client, printer: &mut Printer
     let outdated =
         |node| format!("{node} can't be reached, and keeps the previous quotas until the connection is back");
     warn(&Vec::from_iter(outdated_nodes.iter().map(outdated)), printer);
-    let pattern = format!("{prefix}*");
+    let pattern = pattern_of(&prefix);
     if let Some((before, limit)) = before.zip(limit).filter(|(before, limit)| *limit < before.limit_bytes) {
         if before.used_bytes >= limit {
             warn(
@@ -88,7 +94,10 @@ pub(super) async fn run(command: Command, client: &Client, printer: &mut Printer
             );
         }
         let old = units::show_size(before.limit_bytes);
-        printer.message(&format!("to undo this: rushkvctl quota set {} {old}", quoted(&pattern)));
+        if let Some(word) = shell::word(&pattern) {
+            let end_of_flags = if pattern.starts_with('-') { "-- " } else { "" };
+            printer.message(&format!("to undo this: rushkvctl quota set {end_of_flags}{word} {old}"));
+        }
     }
     let text = match limit {
         Some(limit) => format!("the quota of {pattern} is {}", size(limit)),
@@ -110,5 +119,11 @@ fn row(&v1::QuotaUsage { ref prefix, limit_bytes, used_bytes, is_complete }: &v1
         false => "counting",
     };
     let percent = used_bytes.saturating_mul(100).checked_div(limit_bytes).map_or(Cell::Unknown, Cell::Number);
-    vec![format!("{prefix}*").into(), Cell::Size(used_bytes), Cell::Size(limit_bytes), percent, state.into()]
+    vec![
+        Cell::Typed(pattern_of(prefix)),
+        Cell::Size(used_bytes),
+        Cell::Size(limit_bytes),
+        percent,
+        state.into(),
+    ]
 }

@@ -11,6 +11,7 @@ use rushkv_client::error::{Error, Reason};
 use rushkv_protocol::proto::v1;
 use rushkv_protocol::secret;
 use rushkv_protocol::secret::{Authority, Invalid, Secret};
+use rushkv_protocol::shell;
 
 pub(super) fn generate(file: &Path, printer: &mut Printer) -> Outcome {
     require_file(file)?;
@@ -85,7 +86,8 @@ pub(super) async fn rotate(
             let new = Secret::generate().map_err(|error| Fault::local("generating a secret", error))?;
             let message = format!(
                 "added a new secret to {name}; copy the file to every node, then give clients the new CA, or the URL \
-                 that rushkvctl cluster info shows, and run: rushkvctl secret rotate {name} --retire {}",
+                 that rushkvctl cluster info shows, and run: rushkvctl secret rotate {} --retire {}",
+                shell::path(file),
                 id_of(only)
             );
             ("added", vec![new, only.clone()], message)
@@ -113,7 +115,7 @@ pub(super) async fn rotate(
 /// Checks that the operator asks for the step that is next. Otherwise, repeating the first step would remove the old secret, and
 /// stop all clients that still have its CA.
 fn check_step(file: &Path, secrets: &[Secret], retire: Option<&str>) -> Result<(), Fault> {
-    let file = file.display();
+    let file = shell::path(file);
     let old = secrets.last().filter(|_| secrets.len() > 1).map(id_of);
     match (old, retire) {
         (old, retire) if old.as_deref() == retire => Ok(()),

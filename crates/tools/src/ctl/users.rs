@@ -17,6 +17,7 @@ use rushkv_client::error::{Error, Reason};
 use rushkv_protocol::cluster_url::ClusterUrl;
 use rushkv_protocol::error::excerpt;
 use rushkv_protocol::proto::v1;
+use rushkv_protocol::shell;
 use rushkv_protocol::token::Token;
 
 /// How long a new token is valid. `None` is for ever.
@@ -27,7 +28,7 @@ impl std::str::FromStr for Lifetime {
     type Err = String;
 
     fn from_str(word: &str) -> Result<Lifetime, String> {
-        (word != "never").then(|| text::duration(word)).transpose().map(Lifetime)
+        (!word.trim().eq_ignore_ascii_case("never")).then(|| text::duration(word)).transpose().map(Lifetime)
     }
 }
 
@@ -50,14 +51,13 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
             print_token(&token, &changed, printer)
         }
         User::Allow { name, add, none: _, rules: texts } => {
-            let before = if add { Vec::new() } else { rule_texts(&find(&name, client).await?) };
-            let loses_rules = before.iter().any(|rule| !texts.iter().any(|text| text == rule.as_str()));
+            let before = if add { Vec::new() } else { find(&name, client).await?.rules };
             let request = v1::SetRulesRequest { user: name.clone(), rules: rules(texts), add };
+            let loses_rules = before.iter().any(|rule| !request.rules.contains(rule));
             let changed = client.set_rules(request).await?;
             report(&changed.outdated_nodes, printer);
             warn(&changed.warnings, printer);
-            if loses_rules {
-                let words = Vec::from_iter(before.iter().map(|rule| quoted(rule)));
+            if loses_rules && let Some(words) = before.iter().map(shell::word).collect::<Option<Vec<_>>>() {
                 printer.message(&format!("to undo this: rushkvctl user allow {name} {}", words.join(" ")));
             }
             print(printer, &format!("the rules of {name} are changed"), json!({ "user": name }))
@@ -92,11 +92,6 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
             print(printer, &text, json!({ "user": name, "removed": true }))
         }
     }
-}
-
-/// Quotes a word for a shell.
-pub(super) fn quoted(word: &str) -> String {
-    format!("'{}'", word.replace('\'', "'\\''"))
 }
 
 async fn find(name: &str, client: &Client) -> Result<v1::User, Error> {
@@ -193,7 +188,9 @@ async fn list(client: &Client, printer: &mut Printer) -> Outcome {
         column("EXPIRES", "expires_at"),
     ];
     let row = |user: &v1::User, [token, created, expires]: [Cell; 3]| {
-        vec![Cell::name(&user.name), Cell::name(&rule_texts(user).join("; ")), token, created, expires]
+        let rules =
+            if user.rules.is_empty() { Cell::Missing } else { Cell::Typed(rule_texts(user).join("; ")) };
+        vec![Cell::name(&user.name), rules, token, created, expires]
     };
     let mut rows = Vec::new();
     for user in &users {
@@ -329,7 +326,7 @@ mod tests {
         assert_eq!(ok(&fake, &["user", "list"]).await, "anonymous\tread *; monitor\t\t\t\n");
         ok(&fake, &["user", "allow", "anonymous", "--add", "write tmp/*", "monitor"]).await;
         assert_eq!(ok(&fake, &["user", "list"]).await, "anonymous\tread *; monitor; write tmp/*\t\t\t\n");
-        let undo = "to undo this: rushkvctl user allow anonymous 'read *' 'monitor' 'write tmp/*'\n";
+        let undo = "to undo this: rushkvctl user allow anonymous 'read *' monitor 'write tmp/*'\n";
         assert_eq!(ctl(&fake, &["user", "allow", "anonymous", "--none"]).await.err, undo);
         assert_eq!(ok(&fake, &["user", "list"]).await, "anonymous\t\t\t\t\n");
         let removed = ok(&fake, &["user", "remove", "anonymous", "-o", "json"]).await;

@@ -25,18 +25,6 @@ pub fn normalise(args: impl IntoIterator<Item = OsString>, known: &[impl AsRef<s
     out
 }
 
-/// Parses a boolean like Go's `strconv.ParseBool`.
-///
-/// # Errors
-/// Returns a description of the valid values.
-pub fn boolean(text: &str) -> Result<bool, String> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err("expected true or false".to_string()),
-    }
-}
-
 /// Returns whether `arg` is `-name` or `-name=...` for a known name.
 fn is_known(arg: &OsString, known: &[impl AsRef<str>]) -> bool {
     let Some(rest) = arg.as_encoded_bytes().strip_prefix(b"-") else { return false };
@@ -68,16 +56,6 @@ mod tests {
         ] {
             assert_eq!(run(given), want, "{given:?}");
         }
-    }
-
-    #[test]
-    fn booleans_are_parsed_like_in_go() {
-        for (text, value) in
-            [("1", true), ("T", true), ("True", true), ("0", false), ("f", false), ("FALSE", false)]
-        {
-            assert_eq!(boolean(text), Ok(value));
-        }
-        assert!(boolean("yes").is_err() && boolean("").is_err());
     }
 
     #[test]

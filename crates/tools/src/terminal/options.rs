@@ -12,7 +12,7 @@ use super::printer::Format;
 use super::text;
 use rushkv_client::{Builder, Client};
 use rushkv_protocol::address::HostPort;
-use rushkv_protocol::cluster_url::ClusterUrl;
+use rushkv_protocol::cluster_url::{ClusterUrl, SCHEME};
 use rushkv_protocol::token::{self, Token};
 
 /// The server to use if neither a flag nor the environment specifies one.
@@ -71,7 +71,7 @@ pub struct Common {
     pub timeout: Duration,
 
     /// Output format: table, json or plain [default: table on a terminal, plain otherwise]
-    #[arg(long, short = 'o', global = true, value_name = "FORMAT", value_enum, hide_possible_values = true, help_heading = HEADING)]
+    #[arg(long, short = 'o', global = true, value_name = "FORMAT", value_enum, ignore_case = true, hide_possible_values = true, help_heading = HEADING)]
     pub output: Option<Format>,
 
     /// Print a manual page or shell completions, for packaging
@@ -108,11 +108,16 @@ impl Common {
         let connect_timeout = rushkv_client::CONNECT_TIMEOUT_DEFAULT.min(self.timeout);
         let mut builder = Client::builder().timeout(self.timeout).connect_timeout(connect_timeout);
 
-        let url = self.url.clone().or_else(|| variable(URL_VARIABLE)).map(|url| url.parse::<ClusterUrl>());
+        // As in the libraries, the URL can also be the addresses of an open cluster. Whatever may contain a token is no address.
+        let is_url =
+            |text: &String| text.contains(SCHEME) || text.contains('@') || text.contains(token::PREFIX);
+        let url = self.url.clone().or_else(|| variable(URL_VARIABLE));
+        let addresses = url.clone().filter(|text| !is_url(text));
+        let url = url.filter(is_url).map(|url| url.parse::<ClusterUrl>());
         let url = url.transpose().map_err(|invalid| Fault::Usage(invalid.to_string()))?;
         // Flags take precedence over the URL, and the URL over the other variables.
         let file = |name: &str| variable(name).map(PathBuf::from);
-        let ca_file = || file(CA_FILE_VARIABLE).filter(|_| url.is_none());
+        let ca_file = || file(CA_FILE_VARIABLE).filter(|_| url.is_none() && addresses.is_none());
         let ca_file = self.ca_file.clone().or_else(ca_file);
         let has_token = url.as_ref().is_some_and(|url| url.token.is_some());
         let token_file = || file(TOKEN_FILE_VARIABLE).filter(|_| !has_token);
@@ -130,7 +135,8 @@ impl Common {
                 (false, None) => Credentials::None,
             };
             let default = || local_node(&variable, service, credentials);
-            builder = builder.endpoint(&variable(SERVER_VARIABLE).unwrap_or_else(default));
+            builder =
+                builder.endpoint(&addresses.or_else(|| variable(SERVER_VARIABLE)).unwrap_or_else(default));
         }
         builder = builder.endpoint(&self.server.join(","));
         if let Some(path) = ca_file {
@@ -172,7 +178,8 @@ fn local_node(
     service: Service<'_>,
     credentials: Credentials,
 ) -> String {
-    let configured = variable("RUSHKV__ADDR");
+    let configured = variable("RUSHKV__ADDR")
+        .and_then(|text| Some(rushkv_protocol::address::bare(&text).ok()?.to_string()));
     let address = reachable_address(configured.as_deref().unwrap_or(SERVER_DEFAULT));
     if credentials == Credentials::User {
         return address;
@@ -222,9 +229,7 @@ fn may_open(socket: &Path) -> bool {
 /// Reads a file that contains one token.
 pub fn read_token(path: &Path) -> Result<Token, Fault> {
     let action = || format!("reading the token file {}", path.display());
-    let text = rushkv_protocol::input::open(path)
-        .and_then(std::io::read_to_string)
-        .map_err(|error| Fault::local(action(), error))?;
+    let text = rushkv_protocol::input::read_text(path).map_err(|error| Fault::local(action(), error))?;
     text.trim().parse().map_err(|invalid| Fault::Local(format!("{}: {invalid}", action())))
 }
 

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::fault::{Fault, Outcome};
 use super::table::{self, Cell, Column};
 use rushkv_client::error::Happened;
+use rushkv_protocol::shell::printable;
 use rushkv_protocol::token::mask;
 
 /// The format of data on stdout.
@@ -157,8 +158,13 @@ impl Printer {
         self.out.flush().map_err(output_fault)
     }
 
-    /// Prints a human-readable message to stderr, without any tokens that it contains.
+    /// Prints a human-readable message to stderr. Its only control characters are line breaks.
     pub fn message(&mut self, text: &str) {
+        self.styled_message(&printable_lines(text));
+    }
+
+    /// Prints a message that may have colours, without any tokens that it contains.
+    fn styled_message(&mut self, text: &str) {
         // Ignore errors: if stderr is closed, there is no other place for messages.
         let _ = writeln!(self.err, "{}", mask(text));
     }
@@ -171,7 +177,7 @@ impl Printer {
     /// Shows progress by replacing the current line on stderr. Does nothing if stderr is not a terminal.
     pub fn progress(&mut self, text: &str) {
         if self.is_interactive() {
-            let _ = write!(self.err, "\r\x1b[K{}", mask(text));
+            let _ = write!(self.err, "\r\x1b[K{}", printable(&mask(text)));
             let _ = self.err.flush();
         }
     }
@@ -216,12 +222,16 @@ impl Printer {
                 error["happened"] = call.happened().as_str().into();
                 error["metadata"] = json!(call.metadata);
             }
-            self.message(&json!({ "error": error }).to_string());
+            self.styled_message(&json!({ "error": error }).to_string());
             return;
         }
         let (red, reset) = if self.color { ("\x1b[1;31m", "\x1b[0m") } else { ("", "") };
         let command = self.command.as_ref().map(|command| format!("{command}: ")).unwrap_or_default();
-        self.message(&format!("{red}error:{reset} {command}{fault}"));
+        let text = format!("{command}{fault}");
+        // Only a report of damage has several lines. In other errors, a line break comes from the input.
+        let text =
+            if matches!(fault, Fault::Damage(_)) { printable_lines(&text) } else { printable(&text).into() };
+        self.styled_message(&format!("{red}error:{reset} {text}"));
         if let Some(hint) = fault.hint() {
             let outcome = match fault {
                 Fault::Call(call) if call.happened() == Happened::Unknown => "outcome unknown; ",
@@ -237,12 +247,17 @@ impl Printer {
         let color = !no_color && if is_error { self.err_is_terminal } else { self.out_is_terminal };
         let text = if color { text.ansi().to_string() } else { text.to_string() };
         if is_error {
-            self.message(text.trim_end());
+            // Arguments from a script with Windows line ends would otherwise overwrite the message.
+            self.styled_message(&text.trim_end().replace('\r', "\\r"));
             return Ok(());
         }
         self.data(text.as_bytes())?;
         self.flush()
     }
+}
+
+fn printable_lines(text: &str) -> String {
+    Vec::from_iter(text.split('\n').map(printable)).join("\n")
 }
 
 /// Converts an error from writing to stdout. A closed pipe is not reported as an error.

@@ -19,6 +19,8 @@ pub const fn column(title: &'static str, name: &'static str) -> Column {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Cell {
     Text(String),
+    /// Text that people type back, so its backslashes are not doubled.
+    Typed(String),
     Number(u64),
     /// A number of bytes.
     Size(u64),
@@ -58,6 +60,7 @@ impl Cell {
     fn for_table(&self) -> String {
         match self {
             Cell::Text(text) => text::escape(text.as_bytes()),
+            Cell::Typed(text) => rushkv_protocol::shell::printable(text).into(),
             Cell::Number(number) => number.to_string(),
             Cell::Size(bytes) => text::size(*bytes),
             Cell::Decimal(number) => format!("{number:.2}"),
@@ -79,7 +82,7 @@ impl Cell {
 
     fn for_json(&self) -> Value {
         match self {
-            Cell::Text(text) => text.as_str().into(),
+            Cell::Text(text) | Cell::Typed(text) => text.as_str().into(),
             Cell::Number(number) | Cell::Size(number) => (*number).into(),
             Cell::Decimal(number) => ((number * 1000.0).round() / 1000.0).into(),
             Cell::Flag(flag) => (*flag).into(),

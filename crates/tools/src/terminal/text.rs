@@ -1,12 +1,14 @@
 //! Formats and parses human-readable bytes, sizes and durations.
 
+use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use chrono::{DateTime, SecondsFormat, Utc};
-use rushkv_protocol::units;
+use clap::builder::{PathBufValueParser, TypedValueParser};
 pub use rushkv_protocol::units::rounded_size as size;
+use rushkv_protocol::{address, input, units};
 use serde_json::{Map, Value};
 
 /// Escapes control characters and invalid UTF-8, so that a key can't move the cursor or break a line.
@@ -37,6 +39,16 @@ pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
         Ok(text) => object.insert(name.into(), text.into()),
         Err(_) => object.insert(format!("{name}_base64"), STANDARD.encode(bytes).into()),
     };
+}
+
+/// Parses the path of something that a command may create.
+pub fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| input::check_path(&path).map(|()| path))
+}
+
+/// Parses the address of a node, which the cluster checks.
+pub fn address(text: &str) -> Result<String, address::Invalid> {
+    address::bare(text).map(String::from)
 }
 
 /// Parses a duration that may be 0.
@@ -83,7 +95,7 @@ pub fn time(unix_ms: u64) -> String {
 
 /// Parses a duration for which seconds would be a dangerous guess.
 pub fn with_unit(text: &str) -> Result<Duration, String> {
-    match text.ends_with(char::is_alphabetic) {
+    match text.trim_end().ends_with(char::is_alphabetic) {
         true => duration(text),
         false => Err("the unit is missing: 7d, 12h, 10m".into()),
     }
@@ -91,7 +103,7 @@ pub fn with_unit(text: &str) -> Result<Duration, String> {
 
 /// Parses a time as in RFC 3339, or a duration before now. Returns milliseconds since the Unix epoch.
 pub fn past(text: &str) -> Result<u64, String> {
-    let at = match (DateTime::parse_from_rfc3339(text), with_unit(text)) {
+    let at = match (DateTime::parse_from_rfc3339(text.trim()), with_unit(text)) {
         (Ok(time), _) => u64::try_from(time.timestamp_millis()).unwrap_or(0),
         (_, Ok(ago)) => unix_ms().saturating_sub(ago.as_millis() as u64),
         _ => {

@@ -41,13 +41,12 @@ pub(in crate::api::http) fn decode<M: Message>(
 /// Parses a duration such as `30m`. It can't be 0, which would mean "never" in a message. The error describes the problem.
 pub(in crate::api::http) fn milliseconds(value: &Value) -> Result<u64, String> {
     let text = text_of(value);
-    let duration = units::duration(&text).ok();
-    match duration.and_then(|duration| u64::try_from(duration.as_millis()).ok()) {
-        Some(millis) if millis > 0 => Ok(millis),
-        _ => {
-            Err(format!("expected a time of at least 1ms, such as 30s or 2h, but found '{}'", excerpt(&text)))
-        }
-    }
+    let why = match units::duration(&text).map(|duration| u64::try_from(duration.as_millis())) {
+        Ok(Ok(millis)) if millis > 0 => return Ok(millis),
+        Ok(_) => String::new(),
+        Err(invalid) => format!(", which {}", excerpt(&invalid.message)),
+    };
+    Err(format!("expected a time of at least 1ms, such as 30s or 2h, but found '{}'{why}", excerpt(&text)))
 }
 
 /// How a client has written the name of a field.
@@ -166,7 +165,7 @@ fn decode_scalar(field: &FieldDescriptor, spelling: Spelling, value: &Value) -> 
         Kind::Bytes | Kind::String if !value.is_string() => Err("a string".to_string()),
         Kind::String => Ok(Field::String(text.into_owned())),
         Kind::Bytes => decode_bytes(field, spelling, &text).map(|bytes| Field::Bytes(Bytes::from(bytes))),
-        Kind::Bool => parse::<bool>(&text, "true or false").map(Field::Bool),
+        Kind::Bool => units::switch(&text).map(Field::Bool).map_err(|_| "true or false".into()),
         Kind::Uint32 => parse::<u32>(&text, "an unsigned 32-bit integer").map(Field::U32),
         Kind::Uint64 => parse::<u64>(&text, "an unsigned 64-bit integer").map(Field::U64),
         Kind::Sint64 => parse::<i64>(&text, "a 64-bit integer").map(Field::I64),

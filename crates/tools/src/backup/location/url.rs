@@ -13,6 +13,8 @@ pub(super) enum Url<'a> {
 /// `exists` says whether there is a directory at a path. Returns the problem and its fix otherwise.
 pub(super) fn parse(url: &str, exists: impl Fn(&Path) -> bool) -> Result<Url<'_>, String> {
     const FORMS: &str = "use s3://BUCKET/PREFIX, or the absolute path of a directory";
+    // Backups would be split between two targets whose names look the same.
+    rushkv_protocol::input::check_path(Path::new(url))?;
     match url.split_once("://") {
         Some(("s3", rest)) if rest.contains(['@', '?']) => {
             Err("use s3://BUCKET/PREFIX, and put credentials and options into the AWS_* variables".into())

@@ -36,15 +36,12 @@ pub(in crate::cli) fn read_line(line: &str) -> Result<Commands, Fault> {
 /// Returns the commands from stdin. Each line is a batch line if `is_batch` is set, and a single command otherwise.
 pub(in crate::cli) fn read_stdin(is_batch: bool) -> Commands {
     spawn_reader(move |send| {
-        let mut line = String::new();
-        loop {
-            line.clear();
-            let sent = match std::io::stdin().read_line(&mut line) {
-                Ok(0) => return,
-                Ok(_) if is_batch => line::split(&line).into_iter().all(|one| send(Ok(one.to_string()))),
-                Ok(_) => send(Ok(line.clone())),
-                Err(error) => {
-                    send(Err(Fault::local("reading stdin", error)));
+        for line in line::of_stdin() {
+            let sent = match line {
+                Ok(line) if is_batch => line::split(&line).into_iter().all(|one| send(Ok(one.to_string()))),
+                Ok(line) => send(Ok(line)),
+                Err(fault) => {
+                    send(Err(fault));
                     return;
                 }
             };

@@ -4,11 +4,13 @@
 //! exception: it is the rest of the command, including quotes and backslashes, but without the white space around it.
 
 use std::ffi::OsString;
+use std::io::{BufRead as _, BufReader};
 use std::sync::LazyLock;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use parking_lot::Mutex;
+use rushkv_protocol::input;
 
 use crate::cli::args::{Command, SYNONYMS};
 use crate::terminal::go_flags;
@@ -22,6 +24,16 @@ pub enum Line {
     /// The help text for a command, such as the output of `get --help`.
     Text(String),
     Exit,
+}
+
+/// Returns the lines of stdin as they arrive.
+pub fn of_stdin() -> impl Iterator<Item = Result<String, Fault>> {
+    let lines = BufReader::new(input::decoded(std::io::stdin())).split(b'\n');
+    (1_u64..).zip(lines).map(|(number, line)| {
+        let line = line.map_err(|error| Fault::local("reading stdin", error))?;
+        String::from_utf8(line)
+            .map_err(|_| Fault::Local(format!("stopped before line {number}, which is {}", input::NOT_TEXT)))
+    })
 }
 
 /// Splits a batch line into its commands, and skips empty ones.

@@ -12,6 +12,7 @@ use rushkv_client::error::{Error, Reason};
 use rushkv_protocol::address::HostPort;
 use rushkv_protocol::cluster_url::SCHEME;
 use rushkv_protocol::private_file::PrivateFile;
+use rushkv_protocol::shell;
 use rushkv_protocol::{tls, token};
 use serde_json::json;
 
@@ -80,15 +81,17 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Credentials) -> Out
     ];
     for (variable, value) in variables {
         // A value that is left from another cluster must not stay.
-        let line =
-            value.map_or(format!("unset {variable}"), |value| format!("export {variable}={}", quote(&value)));
+        let line = value.map_or(format!("unset {variable}"), |value| {
+            format!("export {variable}={}", shell::path(&value))
+        });
         session.printer.line(&line)?;
     }
     session.printer.flush()?;
     let server = servers.first().map_or("", String::as_str);
-    session
-        .printer
-        .message(&format!("to read a key: curl -K {} 'https://{server}/v1/value?key=KEY'", quote(&curlrc)));
+    session.printer.message(&format!(
+        "to read a key: curl -K {} 'https://{server}/v1/value?key=KEY'",
+        shell::path(&curlrc)
+    ));
     Ok(0)
 }
 
@@ -114,9 +117,4 @@ fn write(dir: &Path, path: &Path, content: &str) -> std::io::Result<()> {
     let file = PrivateFile::create(path)?;
     file.file().write_all(content.as_bytes())?;
     file.replace()
-}
-
-/// Quotes a word for a shell.
-fn quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
 }

@@ -6,7 +6,7 @@
 //! concurrently. Each lane has at most three batches: one being filled, one waiting, and one in flight.
 
 use std::fs::File;
-use std::io::{BufRead as _, BufReader, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{BufRead as _, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -167,7 +167,7 @@ fn convert_from_etcd(session: &mut Session, input: File, args: &Import) -> Resul
     let mut lines = tempfile::tempfile().map_err(converting)?;
     printer.progress("converting the input");
     let reject = |key: &[u8], why: &str| printer.message(&format!("can't import {}: {why}", escape(key)));
-    let converted = etcd::convert(input, BufWriter::new(&lines), reject);
+    let converted = etcd::convert(input::decoded(input), BufWriter::new(&lines), reject);
     printer.progress("");
     let summary = converted.map_err(|failure| match failure {
         etcd::Failure::Invalid(why) => Fault::Usage(format!("{name}: {why}; nothing was written")),
@@ -222,7 +222,9 @@ fn check(session: &mut Session, input: File, name: &Path) -> Result<u64, Fault> 
 
 /// Reads the lines of the input, and checks the exports in it.
 struct Lines {
-    input: BufReader<File>,
+    input: BufReader<Box<dyn Read + Send>>,
+    /// The file or pipe behind `input`.
+    source: Arc<File>,
     file: PathBuf,
     checker: Checker,
     /// The last line that was read, and the position after it.
@@ -232,9 +234,10 @@ struct Lines {
 
 impl Lines {
     fn new(input: File, file: &Path) -> Lines {
-        let input = BufReader::with_capacity(256 * 1024, input);
+        let source = Arc::new(input);
         Lines {
-            input,
+            input: BufReader::with_capacity(256 * 1024, Box::new(input::decoded(source.clone()))),
+            source,
             file: file.into(),
             checker: Checker::default(),
             line: Vec::new(),
@@ -282,8 +285,7 @@ impl Lines {
         let Some(Ok(wait)) = deadline.checked_duration_since(Instant::now()).map(Timespec::try_from) else {
             return false;
         };
-        poll(&mut [PollFd::new(self.input.get_ref(), PollFlags::IN)], Some(&wait))
-            .is_ok_and(|ready| ready > 0)
+        poll(&mut [PollFd::new(&self.source, PollFlags::IN)], Some(&wait)).is_ok_and(|ready| ready > 0)
     }
 
     fn invalid(&self, why: &str) -> Fault {
@@ -408,7 +410,7 @@ impl Reader {
 
     /// Reads until the end of the input or the first invalid line, or until a lane fails.
     fn read_all(&mut self) -> Result<(), Fault> {
-        let is_pipe = !self.lines.input.get_ref().metadata().is_ok_and(|it| it.is_file());
+        let is_pipe = !self.lines.source.metadata().is_ok_and(|it| it.is_file());
         let mut send_at = Instant::now() + PIPE_WAIT_MAX;
         loop {
             if is_pipe && !self.lines.has_input_before(send_at) {

@@ -114,8 +114,10 @@ impl ProgressFile {
         let mut file = File::open(&self.input)?;
         let size = file.metadata()?.len();
         let head_xxh3 = sample(&mut file, 0, size.min(SAMPLE_BYTES))?;
-        let tail = position.offset.min(SAMPLE_BYTES);
-        let tail_xxh3 = sample(&mut file, position.offset - tail, tail)?;
+        // The offset counts decoded bytes, which can be more than the file has.
+        let end = position.offset.min(size);
+        let tail = end.min(SAMPLE_BYTES);
+        let tail_xxh3 = sample(&mut file, end - tail, tail)?;
         let cluster_id = self.cluster_id.clone();
         Ok(Progress { format: FORMAT, cluster_id, size, head_xxh3, tail_xxh3, position })
     }

@@ -50,6 +50,9 @@ pub(in crate::cli) type Line = (Bytes, Bytes, Option<Duration>);
 
 /// Decodes a line. The error does not contain the line number, which only the caller knows.
 pub(in crate::cli) fn decode(line: &[u8]) -> Result<Line, String> {
+    if line.contains(&0) || str::from_utf8(line).is_err() {
+        return Err(format!("the line is {}", rushkv_protocol::input::NOT_TEXT));
+    }
     // serde would take the items of an array for the fields.
     if line.trim_ascii_start().starts_with(b"[") {
         return Err(r#"the line is an array; expected a line such as {"key":"k","value":"v"}"#.into());

@@ -1,6 +1,6 @@
 //! The file of `watch --position-file`. It has one line: the position, as the HTTP API writes it.
 
-use std::io::{ErrorKind, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -25,9 +25,11 @@ impl PositionFile {
                 return Err(Fault::Usage(format!("{name} is not a regular file")));
             }
             _ => {
-                let text =
-                    std::fs::read(&path).map_err(|error| Fault::local(format!("reading {name}"), error))?;
-                let position = URL_SAFE_NO_PAD.decode(text.trim_ascii()).map_err(|_| {
+                let mut digits = Vec::new();
+                std::fs::File::open(&path)
+                    .and_then(|file| rushkv_protocol::input::decoded(file).read_to_end(&mut digits))
+                    .map_err(|error| Fault::local(format!("reading {name}"), error))?;
+                let position = URL_SAFE_NO_PAD.decode(digits.trim_ascii()).map_err(|_| {
                     Fault::Usage(format!(
                         "{name} contains no position; to start again, name a file that does not exist"
                     ))

@@ -49,9 +49,10 @@ impl Bucket {
         {
             return Err(io::Error::other("the name of the bucket is invalid; use s3://BUCKET/PREFIX"));
         }
+        let variables = aws_variables();
         let mut endpoint = String::new();
         for name in ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"] {
-            let Ok(url) = std::env::var(name) else { continue };
+            let Some(url) = variables.get(name) else { continue };
             if !url.parse::<hyper::Uri>().is_ok_and(|uri| uri.scheme().is_some()) {
                 return Err(io::Error::other(format!("{name} is not a URL such as https://s3.example.com")));
             }
@@ -62,7 +63,11 @@ impl Bucket {
         let retry = RetryConfig { retry_timeout: SILENCE_MAX, ..RetryConfig::default() };
         // As in the AWS tools, an endpoint that starts with http:// needs no further permission. The limit on the total
         // time can't be turned off without losing the options from the environment.
-        let uploads = AmazonS3Builder::from_env()
+        let settings = variables
+            .iter()
+            .filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value)));
+        let uploads = settings
+            .fold(AmazonS3Builder::new(), |builder, (key, value)| builder.with_config(key, value))
             .with_allow_http(true)
             .with_bucket_name(bucket)
             .with_retry(retry)
@@ -106,6 +111,13 @@ impl Bucket {
 /// Providers differ in their codes for a missing checksum, and the library has the status only in its text.
 fn is_bad_request(error: &object_store::Error) -> bool {
     error.to_string().contains("400 Bad Request")
+}
+
+/// Returns the variables for S3, without the white space that an environment file or a mounted secret leaves around them.
+fn aws_variables() -> std::collections::BTreeMap<String, String> {
+    let trimmed = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_str()?.trim().to_string())));
+    trimmed.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty()).collect()
 }
 
 /// A minimal system has no CA certificates. An endpoint that `is_plain` needs none.
