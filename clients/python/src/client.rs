@@ -42,7 +42,7 @@ impl Client {
         T: for<'py> IntoPyObject<'py> + Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        Ok(Call::new(work(self.of_this_process()?)))
+        Ok(Call::new(work(self.of_this_process()?)).within(self.timeout))
     }
 }
 
@@ -90,6 +90,7 @@ impl Client {
             };
             Ok(found?.map(values::record))
         })
+        .map(|call| call.writing(ttl.is_some()))
     }
 
     fn get_many(&self, keys: Vec<Bytes>) -> PyResult<Call> {
@@ -101,7 +102,7 @@ impl Client {
 
     fn write(&self, op: &Op) -> PyResult<Call> {
         let write = op.write()?;
-        self.call(|client| async move { client.write(write).await.map(values::outcome) })
+        Ok(self.call(|client| async move { client.write(write).await.map(values::outcome) })?.writing(true))
     }
 
     fn batch(&self, ops: Vec<Op>) -> PyResult<Call> {
@@ -110,24 +111,27 @@ impl Client {
             let results = client.batch_write(&writes).await?.into_iter();
             Ok(results.map(|result| Fallible(result.map(values::outcome))).collect::<Vec<_>>())
         })
+        .map(|call| call.writing(true))
     }
 
     fn txn(&self, when: Vec<Condition>, then: Vec<Op>, otherwise: Vec<Op>) -> PyResult<Call> {
         let ops = |ops: Vec<Op>| ops.into_iter().map(|op| op.0).collect();
         let conditions = when.into_iter().map(|condition| condition.0).collect();
         let txn = Txn { conditions, then: ops(then), otherwise: ops(otherwise) };
+        let is_write = !txn.is_read_only();
         self.call(|client| async move {
             let outcome = client.txn(txn).await?;
             let results =
                 outcome.results.map(|results| results.into_iter().map(values::op_result).collect::<Vec<_>>());
             Ok((outcome.succeeded, outcome.failed_condition, results))
         })
+        .map(|call| call.writing(is_write))
     }
 
     fn snapshot(&self, ranges: Vec<Range>) -> PyResult<Call> {
-        self.call(
-            |client| async move { client.snapshot(ranges.into_iter().map(keys)).await.map(Snapshot::new) },
-        )
+        self.call(|client| async move {
+            Ok(Snapshot::new(client.snapshot(ranges.into_iter().map(keys)).await?, client.timeout()))
+        })
     }
 
     fn transact(&self) -> PyResult<Transact> {
@@ -138,7 +142,7 @@ impl Client {
         let ((start, end), (keys_only, reverse, stale)) = (range, flags);
         let records =
             self.of_this_process()?.scan(ScanOptions { start, end, limit, keys_only, reverse, stale });
-        Ok(Feed::new(records.map(|record| record.map(values::record))))
+        Ok(Feed::new(records.map(|record| record.map(values::record)), self.timeout))
     }
 
     fn watch(&self, range: Range, position: Bytes, flags: (bool, bool, bool)) -> PyResult<Call> {
@@ -148,7 +152,7 @@ impl Client {
             let watch = client.watch_with(keys(range), options).await?;
             let position = watch.position();
             let next = |mut watch| async { Some((next_event(&mut watch).await, watch)) };
-            Ok((Feed::new(stream::unfold(watch, next)), position))
+            Ok((Feed::new(stream::unfold(watch, next), Duration::MAX), position))
         })
     }
 
@@ -160,20 +164,29 @@ impl Client {
 
     fn lock(&self, name: Bytes, value: Option<Bytes>, ttl: u64, wait: Option<u64>) -> PyResult<Call> {
         let options = LockOptions { value, wait: wait.map(Duration::from_millis) };
+        let limit = options.wait.map_or(Duration::MAX, |wait| wait.max(self.timeout));
         self.call(|client| async move {
-            client.lock_with(name, Duration::from_millis(ttl), options).await.map(Lock::new)
+            Ok(Lock::new(
+                client.lock_with(name, Duration::from_millis(ttl), options).await?,
+                client.timeout(),
+            ))
         })
+        .map(|call| call.within(limit))
     }
 
     fn register(&self, key: Bytes, value: Bytes, ttl: u64) -> PyResult<Call> {
         self.call(|client| async move {
-            client.register(key, value, Duration::from_millis(ttl)).await.map(Registration::new)
+            Ok(Registration::new(
+                client.register(key, value, Duration::from_millis(ttl)).await?,
+                client.timeout(),
+            ))
         })
+        .map(|call| call.writing(true))
     }
 
     fn release_all(&self) -> PyResult<Call> {
         let client = self.of_this_process()?;
-        Call::detached(async move { client.release_all().await })
+        Call::detached(self.timeout, async move { client.release_all().await })
     }
 }
 

@@ -42,12 +42,14 @@ impl Connections {
         if let Some(own) = self.own() {
             return Ok(own);
         }
-        let new = self.builder.lock().clone().build()?;
+        let previous = self.client.lock().abandoned().map(Client::to_builder);
+        let new = previous.unwrap_or_else(|| self.builder.lock().clone()).build()?;
         *self.client.lock() = Local::new(new.clone());
         Ok(new)
     }
 
     fn own(&self) -> Option<Client> {
+        process::check_descriptors();
         self.client.lock().own().cloned()
     }
 }
@@ -92,7 +94,7 @@ pub fn before_exit() {
 extern "C" fn release_all() {
     let Some(runtime) = process::running() else { return };
     let clients: Vec<Client> = all().iter().filter_map(|connections| connections.own()).collect();
-    let (releasing, released) = mpsc::channel::<()>();
+    let (releasing, released) = mpsc::sync_channel::<()>(0);
     runtime.spawn(async move {
         join_all(clients.iter().map(Client::release_all)).await;
         drop(releasing);

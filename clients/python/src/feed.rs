@@ -14,7 +14,7 @@ use rushkv_client::error::Result;
 use tokio::time::timeout;
 
 use crate::call::Call;
-use crate::process::{Local, runtime};
+use crate::process::{Local, check_descriptors, runtime};
 use crate::values::{Fallible, Output, output};
 
 /// Maximum number of items that one wait collects.
@@ -29,10 +29,12 @@ struct Shared {
     abort: AbortHandle,
     /// Values, exceptions, and `None` for the end.
     items: Mutex<Vec<Output>>,
+    /// The source yields an item or an error within this time.
+    timeout: Duration,
 }
 
 impl Feed {
-    pub fn new<T>(source: impl Stream<Item = Result<T>> + Send + 'static) -> Feed
+    pub fn new<T>(source: impl Stream<Item = Result<T>> + Send + 'static, timeout: Duration) -> Feed
     where
         T: for<'py> IntoPyObject<'py> + Send + 'static,
     {
@@ -41,6 +43,7 @@ impl Feed {
             source: source.fuse().boxed().into(),
             abort,
             items: Mutex::default(),
+            timeout,
         })))
     }
 }
@@ -71,9 +74,9 @@ impl Feed {
     /// Waits until there are items to take, or for this many milliseconds.
     fn wait(&self, limit: Option<u64>) -> PyResult<Call> {
         let shared = self.0.get()?.clone();
-        Ok(Call::new(async move {
-            Ok(timeout(limit.map_or(Duration::MAX, Duration::from_millis), shared.fill()).await.is_ok())
-        }))
+        let limit = limit.map_or(Duration::MAX, Duration::from_millis);
+        let expected = limit.min(shared.timeout);
+        Ok(Call::new(async move { Ok(timeout(limit, shared.fill()).await.is_ok()) }).within(expected))
     }
 
     /// Appends the items to a deque. If they were returned, an exception from a signal handler could lose them all.
@@ -85,6 +88,7 @@ impl Feed {
     }
 
     fn close(&self) -> PyResult<()> {
+        check_descriptors();
         if let Some(shared) = self.0.own().cloned() {
             shared.abort.abort();
             runtime()?.spawn(async move { *shared.source.lock().await = stream::empty().boxed() });

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::call::Call;
 use crate::client::Client;
-use crate::process::{Local, runtime};
+use crate::process::{Generation, Local, generation, runtime};
 use crate::values::Fallible;
 
 /// How long reads in a child wait for a new copy. The records of its parent may be old by its first read.
@@ -87,7 +87,8 @@ impl LiveMap {
             let client = client.of_this_process()?;
             let runtime = runtime()?;
             let _entered = runtime.enter();
-            let map = client.live_map_from(keys.clone(), at_fork.lock().take().unwrap_or_default());
+            let records = open.abandoned().map(|open| open.map.snapshot()).or_else(|| at_fork.lock().take());
+            let map = client.live_map_from(keys.clone(), records.unwrap_or_default());
             *open = Open::new(map, Some(Instant::now() + RESUME_WAIT_MAX.min(client.timeout())));
         }
         Ok(read(open.get()?))
@@ -115,6 +116,7 @@ fn wait_until(
             Err(_) => Ok(false),
         }
     })
+    .within(limit)
 }
 
 #[pymethods]
@@ -146,15 +148,15 @@ impl LiveMap {
         self.with_open(|open| Fallible(open.map.staleness().map_or(Ok(None), Err)))
     }
 
-    /// Returns a value that differs after each change, and in each process.
-    fn version(&self) -> PyResult<(u32, u64)> {
-        self.with_open(|open| (std::process::id(), open.map.version()))
+    /// Returns a value that differs after each change, and in each generation.
+    fn version(&self) -> PyResult<(Generation, u64)> {
+        self.with_open(|open| (generation(), open.map.version()))
     }
 
     /// Waits for another version, for at most this many milliseconds.
-    fn changed(&self, seen: (u32, u64), limit: Option<u64>) -> PyResult<Call> {
+    fn changed(&self, seen: (Generation, u64), limit: Option<u64>) -> PyResult<Call> {
         let limit = limit.map_or(Duration::MAX, Duration::from_millis);
-        self.with_open(|open| wait_until(open, limit, move |map| (std::process::id(), map.version()) != seen))
+        self.with_open(|open| wait_until(open, limit, move |map| (generation(), map.version()) != seen))
     }
 
     fn close(&self) {

@@ -10,7 +10,7 @@ use tracing::field::Field;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
 use crate::call::Call;
-use crate::process::Local;
+use crate::process::{Local, check_descriptors};
 
 /// Further events are dropped while a handler hangs.
 const LINES_MAX: usize = 1000;
@@ -59,6 +59,22 @@ pub fn take_logs() -> Vec<(u8, String)> {
     std::mem::take(&mut queue().lines.lock())
 }
 
+/// Adds a warning. Unlike `logging`, this runs no handler, so a finalizer can call it.
+#[pyfunction]
+pub fn warn(line: String) {
+    check_descriptors();
+    push(WARNING, line);
+}
+
+fn push(level: u8, line: String) {
+    let queue = queue();
+    let mut lines = queue.lines.lock();
+    if lines.len() < LINES_MAX {
+        lines.push((level, line));
+    }
+    queue.is_filled.notify_one();
+}
+
 struct Collector;
 
 impl Subscriber for Collector {
@@ -77,13 +93,7 @@ impl Subscriber for Collector {
                 name => write!(line, " {name}={value:?}"),
             };
         });
-        let level = if *event.metadata().level() == Level::INFO { INFO } else { WARNING };
-        let queue = queue();
-        let mut lines = queue.lines.lock();
-        if lines.len() < LINES_MAX {
-            lines.push((level, line));
-        }
-        queue.is_filled.notify_one();
+        push(if *event.metadata().level() == Level::INFO { INFO } else { WARNING }, line);
     }
 
     // No span is enabled.

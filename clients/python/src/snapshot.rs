@@ -1,5 +1,7 @@
 //! The reads of a snapshot.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use pyo3::prelude::*;
@@ -8,11 +10,14 @@ use rushkv_client::{self as kv, ScanOptions};
 use crate::call::Call;
 use crate::feed::Feed;
 use crate::operations::Range;
-use crate::process::{Local, runtime};
+use crate::process::{Local, check_descriptors, runtime};
 use crate::values;
 
 #[pyclass(frozen)]
-pub struct Snapshot(Local<Owner>);
+pub struct Snapshot {
+    owner: Local<Owner>,
+    timeout: Duration,
+}
 
 /// Drops its snapshot within the runtime, which then closes it. Until then, it is always set.
 struct Owner(Option<kv::Snapshot>);
@@ -26,12 +31,12 @@ impl Drop for Owner {
 }
 
 impl Snapshot {
-    pub fn new(snapshot: kv::Snapshot) -> Snapshot {
-        Snapshot(Local::new(Owner(Some(snapshot))))
+    pub fn new(snapshot: kv::Snapshot, timeout: Duration) -> Snapshot {
+        Snapshot { owner: Local::new(Owner(Some(snapshot))), timeout }
     }
 
     fn native(&self) -> PyResult<kv::Snapshot> {
-        Ok(self.0.get()?.0.clone().expect("only the drop takes the snapshot"))
+        Ok(self.owner.get()?.0.clone().expect("only the drop takes the snapshot"))
     }
 }
 
@@ -39,7 +44,7 @@ impl Snapshot {
 impl Snapshot {
     fn get(&self, key: Bytes) -> PyResult<Call> {
         let snapshot = self.native()?;
-        Ok(Call::new(async move { Ok(snapshot.get(key).await?.map(values::record)) }))
+        Ok(Call::new(async move { Ok(snapshot.get(key).await?.map(values::record)) }).within(self.timeout))
     }
 
     fn get_many(&self, keys: Vec<Bytes>) -> PyResult<Call> {
@@ -47,20 +52,22 @@ impl Snapshot {
         Ok(Call::new(async move {
             let found = snapshot.get_many(keys).await?.into_iter();
             Ok(Vec::from_iter(found.map(|record| record.map(|record| record.value))))
-        }))
+        })
+        .within(self.timeout))
     }
 
     fn scan(&self, range: Range, limit: Option<u64>, keys_only: bool, reverse: bool) -> PyResult<Feed> {
         let (start, end) = range;
         let records =
             self.native()?.scan(ScanOptions { start, end, limit, keys_only, reverse, stale: false });
-        Ok(Feed::new(records.map(|record| record.map(values::record))))
+        Ok(Feed::new(records.map(|record| record.map(values::record)), self.timeout))
     }
 
     /// A forked child leaves the snapshot to its parent.
     fn close(&self) -> PyResult<Call> {
-        let snapshot = self.0.own().and_then(|owner| owner.0.clone());
-        Call::detached(async move {
+        check_descriptors();
+        let snapshot = self.owner.own().and_then(|owner| owner.0.clone());
+        Call::detached(self.timeout, async move {
             if let Some(snapshot) = snapshot {
                 // The caller could do nothing about a failure, and the snapshot also ends by itself.
                 let _ = snapshot.close().await;

@@ -243,7 +243,7 @@ import sys, threading, rushkv
 kv, key = rushkv.connect(timeout=60), sys.argv[1]
 # The next thread is then the one that reads for all.
 rushkv._waiting._OWN_WAKERS_MAX = 0
-rushkv._logs._forwarder.is_started = True
+rushkv._logs._forwarder.generation = rushkv._native.generation()
 
 def call_while_reading(frame, event, _):
     if event == "call" and frame.f_code.co_name == "_read_until":

@@ -14,6 +14,7 @@ import threading
 import time
 
 from . import _native
+from ._errors import Unavailable
 from ._waiting import block, green_library
 
 _logger = logging.getLogger("rushkv")
@@ -24,13 +25,15 @@ _EXIT_SECONDS = 2
 
 class _Forwarder:
     def __init__(self) -> None:
-        self.is_started = False
+        self.generation: tuple[int, int] | None = None
         self.stops_at = float("inf")
         self.logging = threading.Lock()
 
-    def run(self) -> None:
-        while self.stops_at == float("inf"):
-            block(_native.wait_for_logs())
+    def run(self, generation: tuple[int, int]) -> None:
+        # Waiting on would open file descriptors while the program is closing them. Its next call starts another thread.
+        while self.stops_at == float("inf") and generation == _native.generation():
+            with contextlib.suppress(Unavailable):
+                block(_native.wait_for_logs())
             with self.logging:
                 self.flush()
 
@@ -49,11 +52,11 @@ def forward() -> None:
     """Make sure that events are logged. Call this around each wait."""
     if green_library() is not None:
         _forwarder.flush()
-    elif not _forwarder.is_started:
-        _forwarder.is_started = True
+    elif _forwarder.generation != (generation := _native.generation()):
+        _forwarder.generation = generation
         # The exit of the interpreter allows no new thread.
         with contextlib.suppress(RuntimeError):
-            threading.Thread(target=_forwarder.run, name="rushkv-logs", daemon=True).start()
+            threading.Thread(target=_forwarder.run, args=[generation], name="rushkv-logs", daemon=True).start()
 
 
 @atexit.register

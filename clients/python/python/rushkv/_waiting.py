@@ -24,7 +24,8 @@ from ._errors import from_native
 
 _T = TypeVar("_T")
 
-# A wait wakes up after this many seconds, so that a child notices that a signal handler has forked it.
+# A wait wakes up after this many seconds, to notice that the background thread has stopped or is stuck, or that a signal handler
+# has forked the process.
 _CHECK_SECONDS = 1
 
 # Each waker takes two file descriptors. Further threads share one, which is a little slower.
@@ -61,12 +62,12 @@ class _SharedWaker:
             call.start(self._waker, ticket)
             while ticket in self._waiting:
                 if self._reading.acquire(blocking=False):
-                    self._read_until(ticket)
+                    self._read_until(call, ticket)
                 else:
                     event.wait(_CHECK_SECONDS)
                     event.clear()
-                    # This raises an exception in a forked child.
-                    self._waker.fileno()
+                    if ticket in self._waiting:
+                        call.check()
         finally:
             self._waiting.pop(ticket, None)
             if not self._reading.locked():
@@ -74,21 +75,24 @@ class _SharedWaker:
                 for successor in list(self._waiting.values())[:1]:
                     successor.set()
 
-    def _read_until(self, ticket: int) -> None:
+    def _read_until(self, call: _native.Call[object], ticket: int) -> None:
         try:
             while ticket in self._waiting:
                 self._wait_readable(self._waker.fileno())
                 for ended in self._waker.drain():
                     if (event := self._waiting.pop(ended, None)) is not None:
                         event.set()
+                if ticket in self._waiting:
+                    call.check()
         finally:
             self._reading.release()
 
 
 class _Wakers:
-    """The wakers of this process."""
+    """The wakers of one generation: a fork starts another, and so does the end of the background thread."""
 
     def __init__(self) -> None:
+        self.generation = _native.generation()
         self.idle: list[_native.Waker] = []
         self.created = itertools.count()
         self.for_threads: _SharedWaker | None = None
@@ -99,13 +103,14 @@ class _Wakers:
 _wakers = _Wakers()
 
 
-def _after_fork_in_child() -> None:
+def _current_wakers() -> _Wakers:
     global _wakers
-    _native.after_fork()
-    _wakers = _Wakers()
+    if _wakers.generation != _native.generation():
+        _wakers = _Wakers()
+    return _wakers
 
 
-os.register_at_fork(before=_native.before_fork, after_in_parent=_native.after_fork, after_in_child=_after_fork_in_child)
+os.register_at_fork(before=_native.before_fork, after_in_parent=_native.after_fork, after_in_child=_native.after_fork)
 
 
 def _poll(descriptor: int) -> None:
@@ -144,14 +149,15 @@ def current_thread() -> object:
 
 def _waker_of_green_threads(library: str) -> _SharedWaker:
     hub = sys.modules["gevent" if library == "gevent" else "eventlet.hubs"].get_hub()
-    if hub not in _wakers.for_hubs:
+    wakers = _current_wakers()
+    if hub not in wakers.for_hubs:
         if library == "gevent":
             importlib.import_module("gevent.socket")
             waker = _SharedWaker(importlib.import_module("gevent.event").Event, _wait_on_gevent)
         else:
             waker = _SharedWaker(importlib.import_module("eventlet.green.threading").Event, _wait_on_eventlet)
-        _wakers.for_hubs[hub] = waker
-    return _wakers.for_hubs[hub]
+        wakers.for_hubs[hub] = waker
+    return wakers.for_hubs[hub]
 
 
 def _run_alone(call: _native.Call[object], waker: _native.Waker, wait_readable: Callable[[int], object]) -> None:
@@ -162,12 +168,13 @@ def _run_alone(call: _native.Call[object], waker: _native.Waker, wait_readable: 
         # Other tickets are those of earlier calls that were interrupted.
         if ticket in waker.drain():
             return
+        call.check()
 
 
 def _run(call: _native.Call[object]) -> None:
     if (library := green_library()) is not None:
         return _waker_of_green_threads(library).run(call, current_thread())
-    wakers = _wakers
+    wakers = _current_wakers()
     try:
         waker = wakers.idle.pop()
     except IndexError:
@@ -201,15 +208,38 @@ class _Listener:
         # No other loop gets the same id while this listener exists.
         self.loop = loop
         self.waker = _native.Waker()
-        self.waiting: dict[int, asyncio.Future[None]] = {}
+        self.waiting: dict[int, tuple[_native.Call[object], asyncio.Future[None]]] = {}
+        self._is_listening = True
+        self._is_checking = False
         # The loop would otherwise keep the context variables of the first caller alive.
         contextvars.Context().run(loop.add_reader, self.waker.fileno(), self.wake)
 
     def wake(self) -> None:
         for ticket in self.waker.drain():
-            ended = self.waiting.get(ticket)
+            _, ended = self.waiting.get(ticket, (None, None))
             if ended is not None and not ended.done():
                 ended.set_result(None)
+        if self._is_listening and self.waker.is_abandoned():
+            self._is_listening = False
+            self.loop.remove_reader(self.waker.fileno())
+
+    def keep_checking(self) -> None:
+        """One timer serves all calls, because most end long before it."""
+        if not self._is_checking:
+            self._is_checking = True
+            self.loop.call_later(_CHECK_SECONDS, self._check, context=contextvars.Context())
+
+    def _check(self) -> None:
+        self._is_checking = False
+        self.wake()
+        for call, ended in list(self.waiting.values()):
+            try:
+                if not ended.done():
+                    call.check()
+            except Exception as error:
+                ended.set_exception(error)
+        if self.waiting:
+            self.keep_checking()
 
 
 # Each loop keeps its own listener alive, until it is closed.
@@ -220,12 +250,18 @@ async def wait_for(call: _native.Call[_T]) -> _T:
     """Run a call, and return its result."""
     loop = asyncio.get_running_loop()
     listener = _listeners.get(id(loop))
+    if listener is not None and listener.waker.is_abandoned():
+        # The loop has to forget the file descriptor before a new waker gets its number.
+        listener.wake()
+        listener = None
     if listener is None:
         listener = _listeners[id(loop)] = _Listener(loop)
     ticket = next(_tickets)
-    ended = listener.waiting[ticket] = loop.create_future()
+    ended = loop.create_future()
+    listener.waiting[ticket] = call, ended
     try:
         call.start(listener.waker, ticket)
+        listener.keep_checking()
         await ended
         return call.take()
     except _native.Failure as failure:

@@ -42,7 +42,7 @@ from ._base import (
     Hook,
     caller,
 )
-from ._errors import ConditionFailed, Error, LockLost, SnapshotExpired
+from ._errors import ConditionFailed, Error, LockLost, SnapshotExpired, Unavailable
 from ._operations import (
     Add,
     Condition,
@@ -112,7 +112,7 @@ class Client(BaseClient):
             return record_or_none(await wait_for(self._get(key, ttl, stale)))
 
     async def get_many(self, keys: Iterable[Key]) -> list[bytes | None]:
-        """Return the values of up to 4096 keys, in their order. To read them at one instant, use `txn` or `snapshot`."""
+        """Return the values of up to 4096 keys, in their order, but not from one instant. For that, use `txn` or `snapshot`."""
         with self._observe("get_many"):
             return await wait_for(self._get_many(keys))
 
@@ -436,7 +436,9 @@ class LiveMap(BaseLiveMap):
         Raises:
             AccessDenied: The token was revoked, so the map no longer changes.
         """
-        await wait_for(self._wait(timeout))
+        # If the background thread has stopped, the next read continues with another.
+        with contextlib.suppress(Unavailable):
+            await wait_for(self._wait(timeout))
         return self._take_changes()
 
     async def __aenter__(self) -> LiveMap:
@@ -449,7 +451,8 @@ class LiveMap(BaseLiveMap):
 class Lock(BaseLock):
     """The result of `lock`. Only one holder has it at a time, in any thread or process. Waiters get it in their order of arrival.
 
-    It is renewed in the background until you release it or the process exits. A forked child does not hold it.
+    It is renewed in the background until you release it or the process exits. It is also released once you have dropped the
+    object, and the thread or task that has acquired it has ended. A forked child does not hold it.
     Threads and tasks can share the object, and then take turns. Each sees only its own acquisition. One that has
     never acquired it acts for the holder.
     """
@@ -499,7 +502,11 @@ class Lock(BaseLock):
         return self._wait_until_lost(self._acquisition(caller()), wait_limit("timeout", timeout))
 
     async def _wait_until_lost(self, native: _native.Lock | None, limit: int | None) -> bool:
-        return native is None or native.seconds_left() == 0 or await wait_for(native.lost(limit))
+        try:
+            return native is None or native.seconds_left() == 0 or await wait_for(native.lost(limit))
+        except Unavailable:
+            # The background thread has stopped, or is stuck.
+            return native is None or native.seconds_left() == 0
 
     async def __aenter__(self) -> Lock:
         return await self._acquire(caller(), _with.begin(self))
@@ -526,7 +533,11 @@ class Registration(BaseRegistration):
     async def wait_until_lost(self, timeout: Seconds | None = None) -> bool:
         """Wait until the key is not registered, even if only for a moment. Return False after the timeout."""
         limit = wait_limit("timeout", timeout)
-        return not self.registered or await wait_for(self._native.lost(limit))
+        try:
+            return not self.registered or await wait_for(self._native.lost(limit))
+        except Unavailable:
+            # The background thread has stopped, or is stuck.
+            return not self.registered
 
     async def close(self) -> None:
         """Delete the key, unless someone else has overwritten it."""
