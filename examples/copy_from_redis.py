@@ -114,7 +114,7 @@ def main():
     if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
         sys.exit("usage: copy_from_redis.py redis://HOST:PORT/DATABASE")
     try:
-        copied, left_out = copy_all(sys.argv[1], rushkv.connect(timeout=60))
+        copied, left_out = copy_all(sys.argv[1].strip(), rushkv.connect(timeout=60))
     except (redis.RedisError, rushkv.Error, TypeError, ValueError) as error:
         sys.exit(f"the copy is incomplete: {error}")
     print(f"copied: {copied}")

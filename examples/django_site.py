@@ -9,7 +9,7 @@ from django.core.management import execute_from_command_line
 from django.http import JsonResponse
 from django.urls import path
 
-REQUESTS_PER_MINUTE = int(os.environ.get("REQUESTS_PER_MINUTE", 10))
+REQUESTS_PER_MINUTE = int(os.environ.get("REQUESTS_PER_MINUTE", "").strip() or 10)
 
 settings.configure(
     # Only these two settings are about RushKV.

@@ -10,10 +10,10 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, ValuesView
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from . import _exit, _logs, _native, _with
+from . import _environment, _exit, _logs, _native, _orphans, _with
 from ._arguments import (
     Key,
     Seconds,
@@ -30,8 +30,9 @@ from ._arguments import (
     wait_limit,
     wrong_type,
 )
-from ._errors import ConditionFailed, Error, LockLost, LockTaken, from_native
+from ._errors import ConditionFailed, Error, LockLost, LockTaken, Unavailable, from_native
 from ._operations import Add, Condition, Delete, Put, Write, all_of
+from ._text import path, shown
 from ._values import Call, Event, Record
 from ._waiting import block, current_thread
 
@@ -44,8 +45,9 @@ _REDIS_NAMES = {
     "set": "put",
     "incr": "add",
     "expire": "touch",
-    "mget": "get_many",
-    "pipeline": "batch or txn",
+    "mget": "txn with Get, or get_many if the keys need not be from one instant",
+    "mset": "txn with Put",
+    "pipeline": "txn, or batch if the writes need not be atomic",
     "scan_iter": "scan",
 }
 
@@ -64,14 +66,9 @@ def _one_key(key: bytes) -> tuple[bytes, bytes]:
     return key, key + b"\0"
 
 
-def _from_environment(ca_file: Path | None, token_file: Path | None) -> tuple[str, Path | None, Path | None]:
-    """Read the variables as rushkv-cli does, so that both reach the same cluster. Arguments take precedence."""
-    url = os.environ.get("RUSHKV_URL")
-    if not url:
-        ca_file = ca_file or os.environ.get("RUSHKV_CA_FILE") or None
-    if "@" not in (url or ""):
-        token_file = token_file or os.environ.get("RUSHKV_TOKEN_FILE") or None
-    return url or os.environ.get("RUSHKV_SERVER") or "localhost:8080", ca_file, token_file
+def _absolute(name: str, given: Path | None) -> str | None:
+    """A child reads the file again, maybe in another directory."""
+    return None if given is None else text(name, os.path.abspath(path(name, text(name, os.fspath(given)))))
 
 
 def caller() -> object:
@@ -113,10 +110,6 @@ def _unpickle_client(kind: Any, settings: dict[str, Any], timeout: float, hook: 
     return client
 
 
-of_environment: weakref.WeakValueDictionary[int, BaseClient] = weakref.WeakValueDictionary()
-"""The clients that were given no URL. The fixtures of pytest point them to their node."""
-
-
 class BaseClient:
     def __init__(
         self,
@@ -130,20 +123,17 @@ class BaseClient:
     ) -> None:
         if on_call is not None and not callable(on_call):
             raise wrong_type("on_call", "callable", on_call)
-        for name, path in ("ca_file", ca_file), ("token_file", token_file):
-            if path is not None and not isinstance(path, (str, os.PathLike)):
-                raise wrong_type(name, "a path", path)
+        for name, file in ("ca_file", ca_file), ("token_file", token_file):
+            if file is not None and not isinstance(file, (str, os.PathLike)):
+                raise wrong_type(name, "a path", file)
         is_of_environment = url is None
         if url is None:
-            url, ca_file, token_file = _from_environment(ca_file, token_file)
-        # A child reads the files again, maybe in another directory.
+            url, ca_file, token, token_file = _environment.settings(ca_file, token, token_file)
         self._settings: dict[str, Any] = {
-            "url": text("url", url),
-            "ca_file": None if ca_file is None else text("ca_file", os.path.abspath(ca_file)),
+            "url": text("url", url).strip(),
+            "ca_file": _absolute("ca_file", ca_file),
             "token": None if token is None else text("token", token),
-            "token_file": None
-            if token_file is None or token is not None
-            else text("token_file", os.path.abspath(token_file)),
+            "token_file": _absolute("token_file", token_file) if token is None else None,
         }
         self._on_call = on_call
         try:
@@ -154,7 +144,13 @@ class BaseClient:
         self._parent: BaseClient | None = None
         self._streams: weakref.WeakValueDictionary[int, Stream | BaseLiveMap] = weakref.WeakValueDictionary()
         if is_of_environment:
-            of_environment[id(self)] = self
+            _environment.clients[id(self)] = self
+
+    def _move_to(self, url: str) -> None:
+        """Use a node without TLS from now on."""
+        if self._settings["url"] != url:
+            self._settings = {"url": url, "ca_file": None, "token": None, "token_file": None}
+            self._native = _native.Client(**self._settings, timeout=duration("timeout", self._timeout))
 
     def with_timeout(self: _C, timeout: Seconds) -> _C:
         """Return a client that shares the connections of this one, but has another timeout. Closing it only ends what it has begun."""
@@ -162,8 +158,8 @@ class BaseClient:
         vars(other).update(vars(self))
         other._native, other._parent = self._native.with_timeout(duration("timeout", timeout)), self
         other._timeout = duration("timeout", timeout) / 1000
-        if id(self) in of_environment:
-            of_environment[id(other)] = other
+        if id(self) in _environment.clients:
+            _environment.clients[id(other)] = other
         return other
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -339,14 +335,16 @@ class BaseLiveMap(Mapping[Key, bytes]):
         self._client = client
         self._native = native
         # The version that `wait_for_change` has last reported to each thread or task, and to any of them.
-        self._seen_by: weakref.WeakKeyDictionary[object, tuple[int, int]] = weakref.WeakKeyDictionary()
+        self._seen_by: weakref.WeakKeyDictionary[object, object] = weakref.WeakKeyDictionary()
         self._seen = native.version()
         client._streams[id(self)] = self
 
     def _current(self) -> _native.LiveMap:
         if (resumption := self._native.resumption()) is not None:
             _logs.forward()
-            block(resumption)
+            # The map has its earlier records, and says that they are stale.
+            with suppress(Unavailable):
+                block(resumption)
         return self._native
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -407,7 +405,8 @@ class BaseLock:
         self._client, self._name = client, binary("name", name)
         self._terms = (None if value is None else stored(value), duration("ttl", ttl), wait_limit("wait", wait))
         # The thread or task of each acquisition that has not been released. There are several only after a loss.
-        self._holders: dict[_native.Lock, object] = {}
+        # The exception of a task can refer to this object, and a cycle would delay the release in `_orphans`.
+        self._holders: dict[_native.Lock, weakref.ref[object]] = {}
         # All threads and tasks that have ever had one.
         self._acquirers: weakref.WeakSet[object] = weakref.WeakSet()
 
@@ -425,7 +424,7 @@ class BaseLock:
         found = [
             native
             for native, holder in self._holders.copy().items()
-            if not native.has_ended() and (is_helper or holder is asker)
+            if not native.has_ended() and (is_helper or holder() is asker)
         ]
         # In a forked child, an acquisition of the parent comes last.
         return min(found, key=lambda native: native.is_inherited(), default=None)
@@ -459,9 +458,9 @@ class BaseLock:
 
     def _start_acquiring(self, asker: object) -> _native.Call[_native.Lock]:
         for native, holder in self._holders.copy().items():
-            if holder is asker and (native.has_ended() or native.is_inherited()):
+            if holder() is asker and (native.has_ended() or native.is_inherited()):
                 self._holders.pop(native, None)
-            elif holder is asker:
+            elif holder() is asker:
                 raise RuntimeError("this thread or task has acquired the lock already; use either with or acquire()")
         return self._client._native.lock(self._name, *self._terms)
 
@@ -469,8 +468,10 @@ class BaseLock:
         if statement is not None:
             statement.own(native)
         self._acquirers.add(holder)
-        self._holders[native] = holder
+        self._holders[native] = weakref.ref(holder)
         _exit.keep(native, self._client)
+        if statement is None:
+            _orphans.track(native, self, self._name, holder)
 
     def _give_up(self, native: _native.Lock | None, error: BaseException) -> None:
         if native is not None:
@@ -499,7 +500,7 @@ class BaseLock:
                 if isinstance(error, ConditionFailed)
                 else "no renewal succeeded in time"
             )
-            raise LockLost(f"the lock {self._name.decode(errors='replace')} was lost: {cause}", "LOCK_LOST")
+            raise LockLost(f"the lock {shown(self._name)} was lost: {cause}", "LOCK_LOST")
 
 
 class BaseRegistration:

@@ -1,4 +1,4 @@
-"""Decides how long locks and registrations live: until they are released, or the process exits. The garbage collector has no say."""
+"""Decides how long locks and registrations live: until they are released, or the process exits. `_orphans` has the one exception."""
 
 from __future__ import annotations
 
@@ -21,6 +21,9 @@ Lease = _native.Lock | _native.Registration
 held: dict[Lease, tuple[BaseClient, threading.Thread]] = {}
 """The locks and registrations that have not been released, each with the client and the thread that have acquired it."""
 
+trackers: dict[Lease, object] = {}
+"""The weak references with which `_orphans` follows the objects of locks."""
+
 _prepared_process = 0
 
 atexit.register(_native.before_exit)
@@ -41,6 +44,7 @@ def start_release(lease: Lease) -> _native.Call[object] | None:
     """Return the call that waits for the release. A forked child has nothing to release."""
     call = None if lease.is_inherited() else lease.release()
     held.pop(lease, None)
+    trackers.pop(lease, None)
     return call
 
 

@@ -9,15 +9,16 @@ with Node() as node:
 from __future__ import annotations
 
 import json
-import os
 import pathlib
 import shutil
 import subprocess
 import tempfile
 import time
 
+from . import _environment
 from ._blocking import connect
 from ._operations import Delete
+from ._text import path_variable
 
 # This allows for a machine that runs other work.
 _WAIT_SECONDS_MAX = 120
@@ -30,7 +31,7 @@ _CLEANER = 'read _; kill -9 "$0"; sleep 1; rm -rf "$1"'
 
 
 def _program() -> str:
-    directory = os.environ.get("RUSHKV_BIN") or None
+    directory = path_variable("RUSHKV_BIN")
     found = shutil.which("rushkv", path=directory)
     if found is None:
         raise FileNotFoundError(
@@ -54,12 +55,14 @@ class Node:
     def __init__(self, *settings: str) -> None:
         program = _program()
         self._directory = pathlib.Path(tempfile.mkdtemp(prefix="rushkv-"))
+        self.url = ""
         self._processes: list[subprocess.Popen[bytes]] = []
         try:
             self.url = self._start(program, settings)
         except BaseException:
             self.close()
             raise
+        _environment.test_nodes.add(self.url)
 
     def _start(self, program: str, settings: tuple[str, ...]) -> str:
         config, log = self._directory / "rushkv.toml", self._directory / "log"
@@ -81,10 +84,17 @@ class Node:
 
         deadline = time.monotonic() + _WAIT_SECONDS_MAX
         while server.poll() is None and time.monotonic() < deadline:
-            if (address := _address_if_ready(log.read_text(errors="replace"))) is not None:
+            if (address := _address_if_ready(_read(log))) is not None:
                 return address
             time.sleep(0.02)
-        raise RuntimeError(f"the node has not started:\n{log.read_text(errors='replace')}")
+        raise RuntimeError(f"the node has not started:\n{_read(log)}")
+
+    def make_default(self) -> None:
+        """Point all clients without a URL to this node: earlier ones, later ones, and those of child processes.
+
+        This lasts until the process exits, also after `close`, so that no late clean-up reaches the cluster of the environment.
+        """
+        _environment.redirect(self.url)
 
     def clear(self) -> None:
         """Delete all keys."""
@@ -95,6 +105,7 @@ class Node:
 
     def close(self) -> None:
         """Kill the node, and delete its data."""
+        _environment.test_nodes.discard(self.url)
         while self._processes:
             with self._processes.pop() as process:
                 process.kill()
@@ -105,6 +116,10 @@ class Node:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def _read(log: pathlib.Path) -> str:
+    return log.read_text(encoding="utf-8", errors="replace")
 
 
 def _address_if_ready(log: str) -> str | None:
