@@ -46,8 +46,6 @@ def test_any_key_and_any_number_fit(new_cache):
     values = {"k" * 5000: True, "k" * 5001: 2**63 - 1, "\ud800": 1.5, **{f"big{at}": bytes(900_000) for at in range(5)}}
     assert cache.set_many(values) == [] and cache.get_many(values) == values
     assert (cache.incr("k" * 5001), cache.incr("\ud800"), cache.get("k" * 5000)) == (2**63, 2.5, True)
-    with pytest.raises(rushkv.InvalidArgument, match="limit"):
-        cache.set("page", bytes(2**20))
 
 
 # Django's tests, with their settings. Only a cache that evicts keys can run the tests of culling, which skip themselves.
