@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+import threading
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -34,6 +35,31 @@ def test_the_types_are_right(tmp_path):
         "readme.py",
     ]
     run([sys.executable, "-m", "mypy", "--strict", *files], cwd=tmp_path, timeout=5 * WAIT_MAX)
+
+
+def test_the_equals_of_atomic_reads_see_whole_transactions(kv, key):
+    keys, is_over = [f"{key}/{number}" for number in range(8)], threading.Event()
+    kv.batch(rushkv.Put(name, 0) for name in keys)
+
+    def call_for(page, command):
+        rows = (REPO / f"docs/guides/{page}.md").read_text(encoding="utf-8").splitlines()
+        code = re.search(r"`(kv\..*?)`", next(row for row in rows if row.startswith(f"| `{command}`")))[1]
+        return eval(code, {"kv": kv, "keys": keys, "prefix": key, "Get": rushkv.Get})
+
+    def transfer():
+        while not is_over.is_set():
+            kv.txn(then=[rushkv.Add(name, (1, -1)[at < 4]) for at, name in enumerate(keys)])
+
+    writer = threading.Thread(target=transfer)
+    writer.start()
+    try:
+        for _ in range(30):
+            for records in call_for("coming-from-redis", "MGET"), call_for("coming-from-etcd", "get --prefix"):
+                values = [int(record.value) for record in records]
+                assert (len(values), sum(values)) == (8, 0)
+    finally:
+        is_over.set()
+        writer.join()
 
 
 def post(address, path, **form):
