@@ -70,7 +70,7 @@ def test_settings_and_credentials_are_read_as_saved(cluster: SecuredCluster, tmp
     expected = cluster.ask("user", "apply", clean, "--dry-run")
     assert cluster.ask("user", "apply", saved("users", users.format("token")), "--dry-run") == expected
     settings = saved("settings", 'node_id = "saved"\n[cluster]\npartitions = 4\n')
-    assert "partitions = 4" in run([binary("rushkv"), "--config", settings, "--print-config"]).stdout
+    assert 'partitions = "4"' in run([binary("rushkv"), "--config", settings, "--print-config"]).stdout
 
     ctl("backup", "generate-key", tmp_path / "key")
     cluster.ctl("backup", "create", tmp_path / "backups", "--key-file", tmp_path / "key")
