@@ -23,11 +23,14 @@ export const session = {
   error: undefined,
 };
 
+/** A prefix that could be a mistake stands in quotes. */
+const unquoted = (prefix) => /^"(.*)"$/s.exec(prefix)?.[1] ?? prefix;
+
 /** Returns the key prefixes for which the user has a right. Rights for the whole cluster have the prefix "". */
 export function prefixes(right) {
   if (!session.identity?.user) return [""];
   const rules = session.identity.rules.map((rule) => /^([^ ]*)(?: (.*)\*)?$/s.exec(atob(rule)));
-  return rules.filter((rule) => rule[1].split(",").includes(right)).map((rule) => rule[2] ?? "");
+  return rules.filter((rule) => rule[1].split(",").includes(right)).map((rule) => unquoted(rule[2] ?? ""));
 }
 
 /** Only decides what the page offers. The node checks each request. */

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"runtime"
 
 	"github.com/rushkv/rushkv/clients/go/internal/transport"
 )
@@ -54,7 +55,9 @@ func (c *Client) lock(ctx context.Context, name string, opts []LockOption, get f
 	defer context.AfterFunc(c.leases.open, cancel)()
 	l, err := get(newWaiter(contender{client: c, terms: t}), waiting)
 	if err == nil {
-		return &Lock{l}, nil
+		lock := &Lock{l}
+		runtime.AddCleanup(lock, warnIfHeld, l)
+		return lock, nil
 	}
 	if c.leases.open.Err() != nil {
 		return nil, closed("client")
@@ -70,6 +73,14 @@ func (c *Client) lock(ctx context.Context, name string, opts []LockOption, get f
 		failure.kind, failure.Reason = ErrUnavailable, transport.Unavailable
 	}
 	return nil, &failure
+}
+
+// warnIfHeld runs once a Lock is garbage. It does not release the lock, because the goroutine that has acquired it may
+// still be at work, and Go can't tell whether it has ended.
+func warnIfHeld(l *lease) {
+	if l.hold.timeLeft() > 0 {
+		l.client.pool.Logger().Warn("a lock was dropped without Unlock, and stays held until the client is closed; use defer", "key", l.key)
+	}
 }
 
 func holderID() string {

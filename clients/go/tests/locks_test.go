@@ -3,6 +3,11 @@ package tests
 import (
 	"context"
 	"errors"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strings"
 	"testing"
 	"time"
 
@@ -27,6 +32,21 @@ func TestWorkUnderALostLockSaysWhyItFails(t *testing.T) {
 	wantError(t, err, context.Canceled, rushkv.ErrLockLost)
 	if errors.Is(err, rushkv.ErrUnavailable) || must(kv.Add(t.Context(), "counter", 0)) != 1 {
 		t.Errorf("the error is %v, or the counter has changed", err)
+	}
+}
+
+func TestADroppedLockIsReported(t *testing.T) {
+	log := must(os.Create(filepath.Join(t.TempDir(), "log")))
+	kv := must(rushkv.New(rushkv.Config{URL: startCluster(t, 1).URL(), Logger: slog.New(slog.NewTextHandler(log, nil))}))
+	t.Cleanup(func() { wantError(t, errors.Join(kv.Close(), log.Close()), nil) })
+	wantError(t, must(kv.Lock(t.Context(), "released")).Unlock(t.Context()), nil)
+	must(kv.Lock(t.Context(), "forgotten"))
+	await(t, "the warning", func() bool {
+		runtime.GC()
+		return strings.Contains(string(must(os.ReadFile(log.Name()))), "key=forgotten")
+	})
+	if text := string(must(os.ReadFile(log.Name()))); strings.Contains(text, "key=released") {
+		t.Error(text)
 	}
 }
 
