@@ -116,8 +116,10 @@ async fn the_local_administrator_creates_users_whose_url_is_sufficient() {
     let mut map = app.live_map(rushkv_client::Keys::prefix("app/")).await.unwrap();
     admin.remove_user("app").await.unwrap();
     admin.put("app/later", "v").await.unwrap();
-    while tokio::time::timeout(WAIT_MAX, map.changed()).await.unwrap().is_ok() {}
-    assert_eq!((map.staleness().unwrap().reason, map.snapshot().len()), (Reason::Unauthenticated, 20));
+    while map.staleness().is_none_or(|error| error.reason != Reason::Unauthenticated) {
+        tokio::time::timeout(WAIT_MAX, map.changed()).await.unwrap().unwrap();
+    }
+    assert_eq!(map.snapshot().len(), 20);
     for key in 0..20 {
         let error = app.put(format!("app/{key}"), "w").await.unwrap_err();
         assert_eq!((error.reason, error.happened()), (Reason::Unauthenticated, Happened::No), "{error}");

@@ -54,7 +54,7 @@ async fn write_part(
     let mut outcomes: Vec<Option<Result<Outcome>>> = vec![None; part.len()];
     let mut pending: Vec<usize> = (0..part.len()).collect();
     while let Some(least) = pending.iter().map(|&at| &progress[at]).min_by_key(|one| one.known_revision) {
-        let caller = client.caller();
+        let caller = client.caller().repeating(least);
         let until = caller.attempt_deadline(least, deadline);
         let allowed = until.saturating_duration_since(Instant::now());
         let request = v1::BatchWriteRequest {

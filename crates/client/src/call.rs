@@ -7,19 +7,20 @@
 mod pipelined;
 
 use std::any::Any;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Either, select};
 use pipelined::Codec;
 pub(super) use pipelined::{Pipelined, mismatched};
 use rushkv_protocol::backoff::{Backoff, jittered};
-use rushkv_protocol::error::{Error, Reason, Result, UNREACHED};
+use rushkv_protocol::error::{Error, Happened, Reason, Result, UNREACHED};
 use rushkv_protocol::rpc;
 pub(super) use rushkv_protocol::rpc::Kind;
 use rushkv_protocol::rpc::{Failed, GatedChannel, Leader, Limit};
-use rushkv_protocol::safe_retries::is_late_for_lock;
 pub(super) use rushkv_protocol::safe_retries::may_retry;
+use rushkv_protocol::safe_retries::{Progress, is_late_for_lock};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
@@ -56,9 +57,20 @@ type AnyAnswer = BoxFuture<'static, Result<Response<AnyResponse>, Status>>;
 #[derive(Clone, Copy)]
 pub(super) struct Caller<'a> {
     pub(super) inner: &'a Arc<Inner>,
+    /// The number of earlier attempts without a response, if the call is a write that is safe to repeat.
+    unanswered: Option<usize>,
 }
 
-impl Caller<'_> {
+impl<'a> Caller<'a> {
+    pub(super) fn new(inner: &'a Arc<Inner>) -> Caller<'a> {
+        Caller { inner, unanswered: None }
+    }
+
+    /// Returns a caller for a write with a request id, whose attempt can therefore end early.
+    pub(super) fn repeating(self, progress: &Progress) -> Caller<'a> {
+        Caller { unanswered: Some(progress.unanswered()), ..self }
+    }
+
     /// Makes a call that any node can answer. Tries one endpoint after another until an attempt succeeds, an error is
     /// permanent, or the deadline is near. Also returns the name of the endpoint that responded.
     pub(super) async fn call<M, R, S, F>(
@@ -156,7 +168,7 @@ impl Caller<'_> {
         let mut rounds = Rounds::new(self.inner);
         loop {
             let leader = hashes.first().and_then(|hash| routes.leader_of(*hash));
-            let endpoint = rounds.next(leader, deadline).await?;
+            let endpoint = rounds.next(leader.clone(), deadline).await?;
             let attempt_deadline = match kind {
                 Kind::Write => deadline,
                 Kind::Read if hashes.len() == 1 => {
@@ -164,17 +176,22 @@ impl Caller<'_> {
                 }
                 Kind::Read => divide_deadline(deadline, rounds.untried()),
             };
-            let left = attempt_deadline.saturating_duration_since(Instant::now());
-            let call = codec.and_then(|codec| codec.start(&endpoint, message, left));
-            let answer = match call {
-                Some(call) => self.await_pipelined(kind, &endpoint, call, attempt_deadline).await,
-                None => None,
-            };
-            let answer = match answer {
-                Some(answer) => answer,
-                None => {
-                    let left = attempt_deadline.saturating_duration_since(Instant::now());
-                    self.attempt(kind, &endpoint, message, left, attempt_deadline, &send).await
+            let answer = {
+                let attempt = pin!(async {
+                    let left = || attempt_deadline.saturating_duration_since(Instant::now());
+                    if let Some(call) = codec.and_then(|codec| codec.start(&endpoint, message, left()))
+                        && let Some(answer) =
+                            self.await_pipelined(kind, &endpoint, call, attempt_deadline).await
+                    {
+                        return answer;
+                    }
+                    self.attempt(kind, &endpoint, message, left(), attempt_deadline, &send).await
+                });
+                match if kind == Kind::Read { Some(rounds.unanswered) } else { self.unanswered } {
+                    Some(unanswered) => {
+                        self.unless_stranded(kind, &endpoint, leader.as_ref(), unanswered, attempt).await
+                    }
+                    None => attempt.await,
                 }
             };
             let (answer, failures) = check_batch_status(kind, &endpoint, answer, &inspect);
@@ -198,6 +215,29 @@ impl Caller<'_> {
             }
             rounds.record_failure(endpoint, failed);
         }
+    }
+
+    /// Waits for an attempt that is safe to repeat, until [it is stranded](Pool::wait_until_stranded).
+    async fn unless_stranded<R>(
+        self,
+        kind: Kind,
+        endpoint: &Arc<Endpoint>,
+        leader: Option<&Arc<Endpoint>>,
+        unanswered: usize,
+        attempt: Pin<&mut impl Future<Output = Result<Response<R>, Failed>>>,
+    ) -> Result<Response<R>, Failed> {
+        let stranded = pin!(self.inner.pool.wait_until_stranded(endpoint, leader, unanswered));
+        let started = Instant::now();
+        if let Either::Left((answer, _)) = select(attempt, stranded).await {
+            return answer;
+        }
+        let error = rpc::late(kind, Happened::Unknown);
+        // Otherwise, the node has only waited for its leader.
+        if endpoint.health.silence() >= ATTEMPT_MIN {
+            endpoint.reconnect(started);
+            endpoint.fail(&error);
+        }
+        Err(Failed::without_response(with_endpoint(endpoint, error), Happened::Unknown))
     }
 
     /// Updates the known leaders after an attempt. `failures` contains the error for each of the `hashes`, or `None` if
@@ -235,7 +275,8 @@ impl Caller<'_> {
                     }
                 }
             }
-            Err(failed) if !has_hint && (!failed.responded || may_succeed_elsewhere(&failed.error)) => {
+            // A leader that has not responded is skipped, but stays in the table: other nodes still forward calls to it.
+            Err(failed) if !has_hint && failed.responded && may_succeed_elsewhere(&failed.error) => {
                 hashes.iter().for_each(|hash| routes.remove_leader(*hash, endpoint));
             }
             Err(_) => {}
@@ -258,7 +299,10 @@ impl Caller<'_> {
     {
         let slot = endpoint.stream_slot();
         let send = |_, request| send(GatedChannel::clone(&slot), request);
-        let response = self.attempt(Kind::Read, endpoint, message, grpc_timeout, deadline, &send).await?;
+        let response = {
+            let attempt = pin!(self.attempt(Kind::Read, endpoint, message, grpc_timeout, deadline, &send));
+            self.unless_stranded(Kind::Read, endpoint, None, 0, attempt).await?
+        };
         topology::follow(self.inner, endpoint);
         Ok((response.into_inner(), slot))
     }
@@ -283,6 +327,7 @@ impl Caller<'_> {
         endpoint.add_metadata(request.metadata_mut());
         let limit = Limit { grpc_timeout, send_timeout, deadline };
         let started = Instant::now();
+        endpoint.health.note_request();
         let result = rpc::attempt(kind, endpoint.channel(), request, limit, send).await;
         update_health(endpoint, started, &result);
         result.map_err(|failed| Failed { error: with_endpoint(endpoint, failed.error), ..failed })
@@ -298,15 +343,18 @@ impl Caller<'_> {
 /// Updates the health of an endpoint after an attempt.
 fn update_health<R>(endpoint: &Arc<Endpoint>, started: Instant, result: &Result<Response<R>, Failed>) {
     match result {
-        Err(failed) if is_unusable(&failed.error) => endpoint.fail(&failed.error),
+        Err(failed) if is_unusable(&failed.error) => {
+            endpoint.health.note_response();
+            endpoint.fail(&failed.error);
+        }
         Err(failed) if failed.responded => endpoint.mark_healthy(),
         Err(failed) if started.elapsed() >= ATTEMPT_MIN => {
             endpoint.reconnect(started);
             endpoint.fail(&failed.error);
         }
         Err(failed) if failed.error.reason == Reason::Unavailable => endpoint.fail(&failed.error),
-        // A very short deadline can expire even though the server is healthy.
-        Err(_) => endpoint.check(),
+        // A very short deadline can expire even though the server is healthy. Its silence will show that.
+        Err(_) => {}
         Ok(_) => {
             endpoint.mark_healthy();
             endpoint.credential.note_success();
@@ -323,6 +371,8 @@ pub(super) struct Rounds<'a> {
     tried: Vec<Arc<Endpoint>>,
     /// Whether any server has responded.
     has_response: bool,
+    /// The number of attempts that were sent, and got no response.
+    unanswered: usize,
     last_error: Option<Error>,
     backoff: Backoff,
 }
@@ -334,6 +384,7 @@ impl<'a> Rounds<'a> {
             started: Instant::now(),
             tried: Vec::new(),
             has_response: false,
+            unanswered: 0,
             last_error: None,
             backoff: backoff(),
         }
@@ -388,6 +439,7 @@ impl<'a> Rounds<'a> {
     pub(super) fn record_failure(&mut self, endpoint: Arc<Endpoint>, failed: Failed) {
         self.inner.retry_log.record(&failed.error);
         self.has_response |= failed.responded;
+        self.unanswered += usize::from(failed.was_sent && !failed.responded);
         self.tried.push(endpoint);
         self.last_error = Some(self.most_informative(failed));
     }
@@ -498,7 +550,6 @@ pub(super) fn backoff() -> Backoff {
 #[cfg(test)]
 mod tests {
     use rushkv_protocol::error;
-    use rushkv_protocol::error::Happened;
 
     use super::*;
 

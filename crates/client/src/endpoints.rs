@@ -1,19 +1,17 @@
-//! A client's endpoints, with their connections and their health.
+//! A client's endpoints, with their connections.
 //!
 //! Some endpoints are configured, and others are learned from the nodes. The size of the pool is limited, and
-//! learned endpoints are removed when they are no longer part of the cluster. Calls skip an endpoint that was just
-//! learned or has failed, until it has responded to a check in the background. With each consecutive failure, the pause
-//! before the next check doubles.
+//! learned endpoints are removed when they are no longer part of the cluster. [`crate::health`] decides which ones
+//! calls skip.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::RwLock;
 use rushkv_protocol::address::{HostPort, PORT_DEFAULT};
-use rushkv_protocol::backoff::jittered;
 use rushkv_protocol::error::{Error, Reason, Result};
 use rushkv_protocol::limits;
 use rushkv_protocol::pipeline::PendingCall;
@@ -24,10 +22,10 @@ use rushkv_protocol::tls::Tls;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint as ConnectOptions};
-use tracing::{info, warn};
 
 use crate::connections::{Connections, StreamSlot};
 use crate::credential::Credential;
+use crate::health::Health;
 use crate::{Builder, cluster_client};
 
 /// The host to use for an endpoint that consists only of a port, such as `:8080`.
@@ -50,11 +48,6 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// there is room.
 const CONNECTION_QUEUE: usize = 256;
 
-/// The initial and the maximum time until an endpoint is checked after a failure. The time doubles with each
-/// consecutive failure. The initial time is shorter than an election, and the maximum is shorter than a node's restart.
-const SKIP_FIRST: Duration = Duration::from_millis(250);
-const SKIP_MAX: Duration = Duration::from_secs(4);
-
 /// A server's address, and the connections to the server, which are opened on first use.
 #[derive(Debug)]
 pub(super) struct Endpoint {
@@ -72,7 +65,7 @@ pub(super) struct Endpoint {
     tls: Option<Tls>,
     connect_options: ConnectOptions,
     connections: RwLock<Connections>,
-    health: Health,
+    pub(super) health: Health,
 }
 
 impl Endpoint {
@@ -124,21 +117,20 @@ impl Endpoint {
         if self.cluster.as_ref() == Some(cluster) {
             return self.clone();
         }
-        let health = Health::new();
-        if !self.is_healthy() {
-            health.mark_unproven();
-        }
-        health.is_logged.store(self.health.is_logged.load(Ordering::Relaxed), Ordering::Relaxed);
-        Arc::new(Endpoint {
+        let new = Arc::new(Endpoint {
             name: self.name.clone(),
             cluster: Some(cluster.clone()),
             credential: self.credential.clone(),
             tls: self.tls.clone(),
             connect_options: self.connect_options.clone(),
             connections: RwLock::new(self.connections.read().for_another_cluster()),
-            health,
+            health: self.health.successor(),
             ..**self
-        })
+        });
+        if !self.is_healthy() {
+            new.mark_unproven();
+        }
+        new
     }
 
     /// Asks the node which cluster it serves. Returns `None` if it serves none, or does not respond in time.
@@ -152,26 +144,12 @@ impl Endpoint {
         let send = |channel, request| async move { cluster_client(channel).identify(request).await };
         let channel = self.connections.read().channel(0, || self.connect());
         let answer = rpc::attempt(Kind::Read, channel, request, limit, &send).await;
+        if answer.as_ref().err().is_none_or(|failed| failed.responded) {
+            self.health.note_response();
+        }
         let identity = answer.map_err(|failed| self.credential.review(failed.error)).ok()?.into_inner();
         self.credential.note_user(&identity.user);
         Some(identity)
-    }
-
-    /// Finds out in the background whether the node serves the client's cluster. Does nothing if a check is in flight.
-    pub(super) fn check(self: &Arc<Self>) {
-        if self.health.is_checked.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let endpoint = self.clone();
-        tokio::spawn(async move {
-            match endpoint.identify().await {
-                Some(served) if endpoint.cluster.as_ref().is_none_or(|own| *own == served.cluster_id) => {
-                    endpoint.mark_healthy()
-                }
-                _ => endpoint.mark_unhealthy(),
-            }
-            endpoint.health.is_checked.store(false, Ordering::Relaxed);
-        });
     }
 
     /// Returns the next connection. Must be called within a Tokio runtime, which then runs the connection's task.
@@ -227,7 +205,7 @@ impl Endpoint {
 
     #[cfg(test)]
     pub(super) fn has_been_checked(self: &Arc<Self>) -> bool {
-        self.should_try() || self.health.failures.load(Ordering::Relaxed) > 0
+        self.should_try() || self.health.failed_checks.load(Ordering::Relaxed) > 0
     }
 
     #[cfg(test)]
@@ -239,106 +217,12 @@ impl Endpoint {
     pub(super) fn pipelined_calls(&self) -> usize {
         self.connections.read().pipelines.iter().map(|pipeline| pipeline.calls_in_flight()).sum()
     }
-
-    /// Returns whether a call should use the endpoint now. If not, this starts a check when one is due.
-    pub(super) fn should_try(self: &Arc<Self>) -> bool {
-        if !self.is_healthy() && self.health.is_due(Instant::now()) {
-            self.check();
-        }
-        self.is_healthy()
-    }
-
-    pub(super) fn is_healthy(&self) -> bool {
-        self.health.skip_until.load(Ordering::Relaxed) == 0
-    }
-
-    /// Makes calls skip the endpoint until it has responded to a check.
-    pub(super) fn mark_unproven(&self) {
-        self.health.mark_unproven();
-    }
-
-    /// Records that the server responded.
-    pub(super) fn mark_healthy(&self) {
-        self.health.mark_healthy();
-        // Each call does this, and a load costs less than a store that all threads share.
-        let is_logged = &self.health.is_logged;
-        if is_logged.load(Ordering::Relaxed) && is_logged.swap(false, Ordering::Relaxed) {
-            info!(node = self.name, "node is available again");
-        }
-    }
-
-    /// Marks the endpoint as unhealthy because of a call. Checks log nothing, since the client may have no route to a learned one.
-    pub(super) fn fail(&self, error: &Error) {
-        self.mark_unhealthy();
-        if !self.health.is_logged.swap(true, Ordering::Relaxed) {
-            warn!(node = self.name, error = error.message, "node is unavailable");
-        }
-    }
-
-    /// Records that the server can't be reached or used, or does not respond.
-    pub(super) fn mark_unhealthy(&self) {
-        self.health.mark_unhealthy(Instant::now());
-    }
 }
 
 /// Compares endpoints by identity, because two of them can have the same address but belong to different clusters.
 impl PartialEq for Endpoint {
     fn eq(&self, other: &Endpoint) -> bool {
         std::ptr::eq(self, other)
-    }
-}
-
-/// Tracks the failures of an endpoint, and decides when to check it again.
-#[derive(Debug)]
-struct Health {
-    created: Instant,
-    /// When to check the endpoint again, in milliseconds since `created`. 0 if it is healthy.
-    skip_until: AtomicU64,
-    /// The number of consecutive failures.
-    failures: AtomicU32,
-    /// Whether a check is in flight.
-    is_checked: AtomicBool,
-    /// Whether the log says that the node is unavailable.
-    is_logged: AtomicBool,
-}
-
-impl Health {
-    fn new() -> Health {
-        Health {
-            created: Instant::now(),
-            skip_until: AtomicU64::new(0),
-            failures: AtomicU32::new(0),
-            is_checked: AtomicBool::new(false),
-            is_logged: AtomicBool::new(false),
-        }
-    }
-
-    /// Converts a time to milliseconds since `created`. Returns at least 1, because 0 means that the endpoint is
-    /// healthy.
-    fn millis(&self, at: Instant) -> u64 {
-        u64::try_from(at.saturating_duration_since(self.created).as_millis()).unwrap_or(u64::MAX).max(1)
-    }
-
-    /// Returns whether an endpoint that is skipped should be checked.
-    fn is_due(&self, now: Instant) -> bool {
-        self.millis(now) >= self.skip_until.load(Ordering::Relaxed)
-    }
-
-    fn mark_unproven(&self) {
-        self.skip_until.store(1, Ordering::Relaxed);
-    }
-
-    fn mark_healthy(&self) {
-        if self.skip_until.load(Ordering::Relaxed) != 0 {
-            self.skip_until.store(0, Ordering::Relaxed);
-            self.failures.store(0, Ordering::Relaxed);
-        }
-    }
-
-    fn mark_unhealthy(&self, now: Instant) {
-        let failures = self.failures.fetch_add(1, Ordering::Relaxed).min(16);
-        let pause = jittered((SKIP_FIRST * (1 << failures.min(8))).min(SKIP_MAX));
-        self.skip_until.store(self.millis(now + pause), Ordering::Relaxed);
     }
 }
 
@@ -408,7 +292,7 @@ impl Pool {
         if let Some((cluster, addresses)) = &builder.known_nodes {
             pool.adopt(cluster, |_| true);
             for address in addresses {
-                pool.add(address, cluster);
+                pool.learn(address, cluster);
             }
         }
         Ok(pool)
@@ -485,14 +369,6 @@ impl Pool {
     /// Returns the endpoint for an address that a node in `cluster` has reported, and adds it to the pool if necessary.
     /// Returns `None` if the address is malformed, or if there are too many endpoints.
     pub(super) fn learn(&self, address: &str, cluster: &str) -> Option<Arc<Endpoint>> {
-        let endpoint = self.add(address, cluster)?;
-        // This starts the check of a new one.
-        endpoint.should_try();
-        Some(endpoint)
-    }
-
-    /// Like [`Pool::learn`], but needs no Tokio runtime.
-    fn add(&self, address: &str, cluster: &str) -> Option<Arc<Endpoint>> {
         let find = |endpoints: &[Arc<Endpoint>]| {
             let same = |id: &MetadataValue<Ascii>| id.as_bytes() == cluster.as_bytes();
             let fits = |one: &&Arc<Endpoint>| one.name == address && one.cluster.as_ref().is_none_or(same);
@@ -638,27 +514,10 @@ mod tests {
         let pool = pool(&["a:1", "b:1"]);
         let a = pool.pick(&[]).unwrap();
         assert_eq!(a.name, "a:1");
-        a.mark_unhealthy();
+        a.mark_unproven();
         let b = pool.pick(&[]).unwrap();
         assert_eq!(b.name, "b:1");
         assert!(pool.pick(&[b]).is_none(), "no healthy endpoint is left");
-    }
-
-    #[test]
-    fn the_pause_before_a_check_doubles_with_each_failure() {
-        let health = Health::new();
-        let mut now = health.created + Duration::from_secs(1);
-        let mut skipped = SKIP_FIRST;
-        for _ in 0..8 {
-            health.mark_unhealthy(now);
-            assert!(!health.is_due(now + skipped / 2 - Duration::from_millis(1)), "{skipped:?}");
-            now += skipped + Duration::from_millis(1);
-            assert!(health.is_due(now), "{skipped:?}");
-            skipped = (skipped * 2).min(SKIP_MAX);
-        }
-        health.mark_healthy();
-        health.mark_unhealthy(now);
-        assert!(health.is_due(now + SKIP_FIRST + Duration::from_millis(1)), "success resets the backoff");
     }
 
     #[tokio::test]

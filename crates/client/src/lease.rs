@@ -24,6 +24,7 @@ use tracing::warn;
 
 use crate::call::{Kind, may_retry, mismatched};
 use crate::safe_retries::RepeatableWrite;
+use crate::telemetry::FailureLog;
 use crate::{
     Client, Etag, EventKind, Keys, Precondition, PutOptions, TIMEOUT_DEFAULT, Update, WatchOptions, Write,
 };
@@ -166,8 +167,7 @@ impl Lease {
         let shared = Arc::new(Shared::default());
         client.inner.leases.add(&shared);
         let mut lease = Lease { shared: shared.clone(), timeout: client.timeout, first: OwnWrite::default() };
-        // The caller's timeout is meant for its own call. A short one must not cost it the key later.
-        let client = client.untraced().with_timeout(client.timeout.max(TIMEOUT_DEFAULT));
+        let client = client.for_background();
         tokio::spawn(
             Keeper { client, terms, shared, doubt: Notify::new(), logged_losses: AtomicU64::new(0) }
                 .run(start),
@@ -293,12 +293,15 @@ impl Keeper {
     /// Renews the key until it is unwanted, and then deletes it. Puts are never interrupted, because the deletion needs their ETag.
     async fn keep(&self, mut own: OwnWrite) -> Result<()> {
         let unwanted = || self.shared.wait_for(|state| state.is_unwanted.then_some(()));
+        let mut failures = FailureLog::new("registering a key again");
         while let Either::Right(_) = select(pin!(unwanted()), pin!(self.hold_until_lost(own))).await {
             if self.terms.recovery != Recovery::Rewrite {
                 unwanted().await;
                 break;
             }
-            match self.claim(Start::Put(Precondition::Absent)).await {
+            let claimed = self.claim(Start::Put(Precondition::Absent)).await;
+            failures.record(&claimed);
+            match claimed {
                 Ok(new) => own = new,
                 Err(_) => {
                     let pause = (self.terms.ttl / 3).clamp(PAUSE_MIN, PAUSE_MAX);
@@ -324,14 +327,9 @@ impl Keeper {
     async fn watch(&self, own: OwnWrite) {
         sleep(WATCH_DELAY).await;
         let _permit = self.client.inner.leases.watches.acquire().await;
-        let mut watch = loop {
-            let options = WatchOptions { keys_only: true, ..WatchOptions::default() };
-            match self.client.watch_with(Keys::one(self.terms.key.clone()), options).await {
-                Ok(watch) => break watch,
-                Err(error) if is_temporary(&error) => sleep(PAUSE_MAX).await,
-                Err(_) => return,
-            }
-        };
+        let options = WatchOptions { keys_only: true, ..WatchOptions::default() };
+        let failures = Some(FailureLog::new("watching a lock"));
+        let mut watch = self.client.spawn_watch(Keys::one(self.terms.key.clone()), options, failures);
         let mut is_own = false;
         while let Some(Ok(update)) = watch.next().await {
             match update {
@@ -341,7 +339,8 @@ impl Keeper {
                         .is_some_and(|last| last.kind == EventKind::Put && last.record.etag == own.etag);
                 }
                 Update::Reset => is_own = false,
-                Update::Synced | Update::Stale(_) => {}
+                Update::Synced => {}
+                Update::Stale(_) => continue,
             }
             if !is_own {
                 self.doubt.notify_one();
@@ -442,6 +441,7 @@ impl Keeper {
     }
 
     async fn renew_until_lost(&self, own: OwnWrite) {
+        let mut failures = FailureLog::new("renewing a lock or a registration");
         while !self.time_to_renew().is_zero() {
             // Renew it after a third of the time to live, so that there is enough time to retry.
             let left = self.shared.0.borrow().time_left();
@@ -449,7 +449,9 @@ impl Keeper {
             let pause = left.saturating_sub(2 * third).max(PAUSE_MIN.min(third));
             let _ = timeout(pause, self.doubt.notified()).await;
             let sent_at = now();
-            match self.touch(own, self.time_to_renew().min(TIMEOUT_DEFAULT)).await {
+            let renewed = self.touch(own, self.time_to_renew().min(TIMEOUT_DEFAULT)).await;
+            failures.record(&renewed);
+            match renewed {
                 Ok(()) => self.extend(sent_at),
                 Err(error) if error.reason == Reason::PreconditionFailed => {
                     self.shared.0.send_modify(|state| state.is_gone = true);

@@ -72,6 +72,7 @@ mod credential;
 mod discovery;
 mod endpoints;
 pub mod error;
+mod health;
 mod lease;
 pub mod limits;
 mod live_map;
@@ -558,7 +559,7 @@ impl Client {
     }
 
     fn caller(&self) -> Caller<'_> {
-        Caller { inner: &self.inner }
+        Caller::new(&self.inner)
     }
 
     /// For calls that have no leader, and so would not start this on their own.
@@ -566,6 +567,11 @@ impl Client {
         if let Some(endpoint) = self.inner.pool.pick(&[]) {
             topology::follow(&self.inner, &endpoint);
         }
+    }
+
+    /// A timeout is meant for the calls of the application. A short one must not make each election a failure of a task.
+    fn for_background(&self) -> Client {
+        self.untraced().with_timeout(self.timeout.max(TIMEOUT_DEFAULT))
     }
 
     fn deadline(&self) -> Instant {

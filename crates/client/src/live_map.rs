@@ -8,7 +8,10 @@ use futures_util::StreamExt as _;
 use rushkv_protocol::error::{Error, Reason, Result};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::timeout_at;
 
+use crate::call::{Kind, may_retry};
+use crate::telemetry::FailureLog;
 use crate::{Client, Event, EventKind, Keys, Record, Update, Watch, WatchOptions};
 
 type Records = BTreeMap<Bytes, Record>;
@@ -43,14 +46,27 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Fails if the first copy can't be made, because the cluster is unavailable or the user may not read the keys.
+    /// Fails if the user may not read the keys, or if the first copy makes no progress within the timeout. No later error ends
+    /// the map.
     pub async fn live_map(&self, keys: Keys) -> Result<LiveMap> {
         let first_copy = async {
-            let mut map = LiveMap::new(self.untraced().watch(keys).await?, None);
-            map.changed().await?;
+            keys.check()?;
+            let mut deadline = self.deadline();
+            let mut watch = self.spawn_endless_watch(keys);
+            watch.wait_for_start(false, self).await?;
+            let mut map = LiveMap::new(watch, None);
             while let Some(error) = map.staleness() {
-                tokio::time::timeout(self.timeout, map.changed()).await.map_err(|_| error)??;
+                if !may_retry(Kind::Read, &error) {
+                    return Err(error);
+                }
+                let version = map.version();
+                timeout_at(deadline, map.changed()).await.map_err(|_| error)??;
+                if map.version() == version {
+                    // A part of the copy has arrived.
+                    deadline = self.deadline();
+                }
             }
+            map.state.mark_unchanged();
             Ok(map)
         };
         self.traced("live_map", first_copy).await
@@ -59,15 +75,18 @@ impl Client {
     /// Like [`live_map`](Client::live_map), but does not wait for the cluster. Until its first copy is complete, the map is
     /// [stale](LiveMap::staleness), and has the records of an earlier [snapshot](LiveMap::snapshot). Must be called within a Tokio runtime.
     pub fn live_map_from(&self, keys: Keys, earlier: Arc<BTreeMap<Bytes, Record>>) -> LiveMap {
-        LiveMap::new(self.spawn_watch(keys, WatchOptions::default()), Some(earlier))
+        LiveMap::new(self.spawn_endless_watch(keys), Some(earlier))
+    }
+
+    fn spawn_endless_watch(&self, keys: Keys) -> Watch {
+        self.spawn_watch(keys, WatchOptions::default(), Some(FailureLog::new("updating a live map")))
     }
 }
 
 impl LiveMap {
     fn new(watch: Watch, earlier: Option<Arc<Records>>) -> LiveMap {
-        let staleness = earlier
-            .is_some()
-            .then(|| Error::new(Reason::Unavailable, "the map has not reached the cluster yet"));
+        let staleness =
+            Some(Error::new(Reason::Unavailable, "the first copy of the records has not arrived yet"));
         let is_awaited = earlier.is_none();
         let (sender, state) =
             watch::channel(State { records: earlier.unwrap_or_default(), staleness, version: 0 });
@@ -87,7 +106,8 @@ impl LiveMap {
     }
 
     /// Returns why the records may be outdated, or `None` if the map is in contact with the cluster. It notices a loss of
-    /// contact within 10 seconds, keeps its records, and catches up automatically.
+    /// contact within 10 seconds, keeps its records, and catches up automatically. It also does so once a rejected token has
+    /// been replaced in its file, or the user has its rights again.
     pub fn staleness(&self) -> Option<Error> {
         self.state.borrow().staleness.clone()
     }
@@ -101,10 +121,10 @@ impl LiveMap {
     ///
     /// # Errors
     ///
-    /// Returns the error that has ended the watch, such as a revoked token.
+    /// Fails only if the Tokio runtime of the map has stopped.
     pub async fn changed(&mut self) -> Result<()> {
         let stopped = || Error::new(Reason::Unavailable, "the Tokio runtime of the map has stopped");
-        self.state.changed().await.map_err(|_| self.staleness().unwrap_or_else(stopped))
+        self.state.changed().await.map_err(|_| stopped())
     }
 }
 
@@ -117,8 +137,8 @@ async fn follow(mut watch: Watch, state: watch::Sender<State>, mut is_awaited: b
         match (update, &mut incomplete) {
             (Ok(Update::Events(events)), Some(records)) => {
                 apply(events, records);
-                // After an interruption, `live_map` only keeps waiting for the first copy while that makes progress.
-                state.send_if_modified(|state| is_awaited && state.staleness.is_some());
+                // `live_map` only keeps waiting for the first copy while that makes progress.
+                state.send_if_modified(|_| is_awaited);
             }
             (Ok(Update::Events(events)), None) => {
                 modify(&state, |state| apply(events, Arc::make_mut(&mut state.records)))

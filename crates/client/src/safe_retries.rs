@@ -76,10 +76,11 @@ impl Caller<'_> {
                 false => limit_attempt(self.attempt_deadline(progress, deadline), deadline),
             };
             let allowed = until.saturating_duration_since(Instant::now());
-            let error = match self.call_leader(Kind::Write, hash, message, until, &send).await {
-                Ok(response) => return Ok(response),
-                Err(error) => error,
-            };
+            let error =
+                match self.repeating(progress).call_leader(Kind::Write, hash, message, until, &send).await {
+                    Ok(response) => return Ok(response),
+                    Err(error) => error,
+                };
             let cause = self.judge_unreached(error, allowed, until, deadline);
             let (error, next) = progress.fail(cause.clone(), revisions);
             if is_late_for_lock(&error, deadline - Instant::now())

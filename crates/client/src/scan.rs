@@ -288,10 +288,11 @@ pub(super) fn retry_elsewhere(
     endpoint: Arc<Endpoint>,
     failed: Failed,
 ) -> Result<()> {
+    // A background task also retries the other errors, which may be those of one node.
+    client.inner.pool.switch_from(&endpoint);
     if !may_retry(Kind::Read, &failed.error) {
         return Err(failed.error);
     }
-    client.inner.pool.switch_from(&endpoint);
     rounds.record_failure(endpoint, failed);
     Ok(())
 }

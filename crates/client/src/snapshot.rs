@@ -13,6 +13,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::call::Kind;
+use crate::telemetry::FailureLog;
 use crate::{Client, Keys, Record, ScanOptions, Source, batch, kv_client, scan};
 
 /// A snapshot survives several failed renewals.
@@ -121,7 +122,7 @@ impl Handle {
     fn keep_alive(&self, start: &Bytes) {
         self.renewals.get_or_init(|| {
             let key = if start.is_empty() { Bytes::from_static(&[0]) } else { start.clone() };
-            tokio::spawn(renew(self.client.clone(), self.id.clone(), key)).abort_handle()
+            tokio::spawn(renew(self.client.for_background(), self.id.clone(), key)).abort_handle()
         });
     }
 
@@ -211,12 +212,14 @@ impl Drop for Handle {
 
 /// Reads a key until the snapshot has ended. Each read renews it on all its nodes.
 async fn renew(client: Client, id: String, key: Bytes) {
+    let mut failures = FailureLog::new("renewing a snapshot");
     loop {
         sleep(RENEWAL_INTERVAL).await;
         let read = client.get_from(key.clone(), Source::Snapshot(&id)).await;
-        if read.is_err_and(|error| error.reason == Reason::SnapshotExpired) {
+        if read.as_ref().is_err_and(|error| error.reason == Reason::SnapshotExpired) {
             return;
         }
+        failures.record(&read);
     }
 }
 

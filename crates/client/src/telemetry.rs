@@ -1,4 +1,4 @@
-//! Reports to `tracing`: a span for each call of the application, and an event for each retry.
+//! Reports to `tracing`: a span for each call of the application, and events for retries and for failures in the background.
 
 use std::time::Duration;
 
@@ -8,9 +8,10 @@ use rushkv_protocol::Action;
 use rushkv_protocol::error::{Error, Reason, Result};
 use tokio::time::Instant;
 use tracing::field::Empty;
-use tracing::{Instrument as _, Span, info, info_span};
+use tracing::{Instrument as _, Span, info, info_span, warn};
 
 use crate::Client;
+use crate::lease::is_temporary;
 
 /// In an outage, each call retries several times per second, which would flood the log.
 const RETRY_LOG_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,6 +58,38 @@ pub(crate) fn operation_of(action: &Action) -> &'static str {
         Action::Touch { .. } => "touch",
         Action::Persist => "persist",
         Action::Add { .. } => "add",
+    }
+}
+
+/// Reports the errors of a task that has no caller to return them to, and so retries after each one.
+#[derive(Debug)]
+pub(crate) struct FailureLog {
+    task: &'static str,
+    has_warned: bool,
+}
+
+impl FailureLog {
+    pub fn new(task: &'static str) -> FailureLog {
+        FailureLog { task, has_warned: false }
+    }
+
+    /// Warns once between two successes, and returns whether it did so now. An outage is logged for its nodes instead, and a
+    /// failed precondition is an answer.
+    pub fn record<T>(&mut self, result: &Result<T>) -> bool {
+        match result {
+            Err(error) if is_temporary(error) => {}
+            Err(error) if error.reason != Reason::PreconditionFailed => {
+                if !std::mem::replace(&mut self.has_warned, true) {
+                    warn!(task = self.task, error = error.message, "background task has failed; retrying");
+                    return true;
+                }
+            }
+            _ if std::mem::take(&mut self.has_warned) => {
+                info!(task = self.task, "background task works again")
+            }
+            _ => {}
+        }
+        false
     }
 }
 

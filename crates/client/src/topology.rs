@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use rushkv_protocol::backoff::{Backoff, jittered};
+use rushkv_protocol::error::{Error, Reason, Result};
 use rushkv_protocol::limits::WATCH_DEADLINE_MAX;
 use rushkv_protocol::proto::v1;
 use tokio::sync::watch;
@@ -18,6 +19,7 @@ use tonic::Streaming;
 
 use super::call::{Caller, Kind};
 use super::endpoints::Endpoint;
+use super::telemetry::FailureLog;
 use super::{Inner, cluster_client};
 
 /// Timeout for the first message of a stream.
@@ -53,22 +55,24 @@ pub(super) fn follow(inner: &Arc<Inner>, first: &Arc<Endpoint>) {
     }
 }
 
-/// Ignores all errors. Calls work without a table, because nodes forward them.
+/// Retries after all errors. Calls work without a table, because nodes forward them.
 async fn run(
     client: Weak<Inner>,
     mut source: Arc<Endpoint>,
     mut better: watch::Receiver<Option<Arc<Endpoint>>>,
 ) {
     let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+    let mut failures = FailureLog::new("following the topology");
     loop {
         let stream = open(&client, &source).await;
-        backoff.record(stream.is_some());
+        backoff.record(stream.is_ok());
+        failures.record(&stream);
         better.mark_unchanged();
         let is_outdated = match stream {
-            Some(stream) => {
+            Ok(stream) => {
                 matches!(select(pin!(read(&client, stream)), pin!(better.changed())).await, Either::Right(_))
             }
-            None => false,
+            Err(_) => false,
         };
         sleep(jittered(backoff.delay())).await;
 
@@ -81,16 +85,17 @@ async fn run(
 }
 
 /// Opens a stream, and applies its first message.
-async fn open(client: &Weak<Inner>, source: &Arc<Endpoint>) -> Option<Streaming<v1::Topology>> {
+async fn open(client: &Weak<Inner>, source: &Arc<Endpoint>) -> Result<Streaming<v1::Topology>> {
+    let missing = || Error::new(Reason::Unavailable, "no valid topology has arrived");
     let deadline = Instant::now() + OPEN_TIMEOUT;
     let send = |channel, request| async move { cluster_client(channel).watch_topology(request).await };
-    let inner = &client.upgrade()?;
+    let inner = &client.upgrade().ok_or_else(missing)?;
     let request = v1::WatchTopologyRequest {};
     let opened =
-        Caller { inner }.attempt(Kind::Read, source, &request, WATCH_DEADLINE_MAX, deadline, &send).await;
-    let mut stream = opened.ok()?.into_inner();
-    let Ok(Ok(Some(topology))) = timeout_at(deadline, stream.message()).await else { return None };
-    apply(inner, topology).then_some(stream)
+        Caller::new(inner).attempt(Kind::Read, source, &request, WATCH_DEADLINE_MAX, deadline, &send).await;
+    let mut stream = opened.map_err(|failed| failed.error)?.into_inner();
+    let Ok(Ok(Some(topology))) = timeout_at(deadline, stream.message()).await else { return Err(missing()) };
+    apply(inner, topology).then_some(stream).ok_or_else(missing)
 }
 
 async fn read(client: &Weak<Inner>, mut stream: Streaming<v1::Topology>) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::Stream;
-use rushkv_protocol::backoff::jittered;
+use rushkv_protocol::backoff::{Backoff, jittered};
 use rushkv_protocol::error::{Error, Happened, Reason, Result, UNREACHED};
 use rushkv_protocol::limits::{WATCH_DEADLINE_MAX, WATCH_SILENCE_MAX};
 use rushkv_protocol::proto::v1;
@@ -24,6 +24,7 @@ use crate::call::{Kind, Rounds, backoff, may_retry, mismatched, with_endpoint};
 use crate::connections::StreamSlot;
 use crate::endpoints::Endpoint;
 use crate::scan::UNREAD_MAX;
+use crate::telemetry::FailureLog;
 use crate::{Client, Keys, Record, TIMEOUT_DEFAULT, WatchOptions, kv_client};
 
 /// Number of updates that are read ahead.
@@ -34,6 +35,10 @@ pub const WATCH_RESET: &str = "watch_reset";
 
 /// A node accepts a watch without asking another, so one that takes longer may hang.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The first and the longest pause after an error that is not temporary. Usually, a person has to fix its cause.
+const REFUSED_PAUSE_FIRST: Duration = Duration::from_millis(500);
+const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// What a [`Watch`] reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,13 +131,18 @@ impl Client {
         keys.check()?;
         // Otherwise, the present records or the position cover the time until the node has reached all partitions.
         let needs_sync = options.changes_only && options.position.is_empty();
-        let mut watch = self.spawn_watch(keys, options);
+        let mut watch = self.spawn_watch(keys, options, None);
         self.traced("watch", watch.wait_for_start(needs_sync, self)).await?;
         Ok(watch)
     }
 
-    /// Returns a watch that has not started yet.
-    pub(crate) fn spawn_watch(&self, keys: Keys, options: WatchOptions) -> Watch {
+    /// Returns a watch that has not started yet. With `failures`, no error ends it: each one is an [`Update::Stale`].
+    pub(crate) fn spawn_watch(
+        &self,
+        keys: Keys,
+        options: WatchOptions,
+        failures: Option<FailureLog>,
+    ) -> Watch {
         let Keys { start, end } = keys;
         let WatchOptions { position, changes_only, keys_only, touches } = options;
         let (sender, updates) = mpsc::channel(UPDATES_AHEAD);
@@ -155,6 +165,7 @@ impl Client {
                 client: self.clone(),
                 request,
                 sender,
+                failures,
                 stream: None,
                 is_synced: false,
                 is_stale: false,
@@ -282,7 +293,7 @@ impl Watch {
         Poll::Ready(item)
     }
 
-    async fn wait_for_start(&mut self, needs_sync: bool, caller: &Client) -> Result<()> {
+    pub(crate) async fn wait_for_start(&mut self, needs_sync: bool, caller: &Client) -> Result<()> {
         let message =
             format!("{}: the watch has not started before the deadline", caller.endpoints().join(", "));
         let mut cause = Error::new(Reason::DeadlineExceeded, message);
@@ -290,7 +301,9 @@ impl Watch {
         while let Ok(item) = timeout_at(deadline, self.updates.recv()).await {
             let item = item.ok_or_else(stopped)?;
             match &item.0 {
-                Some(Ok(Update::Stale(error))) if !error.metadata.contains_key(UNREACHED) => {
+                Some(Ok(Update::Stale(error)))
+                    if may_retry(Kind::Read, error) && !error.metadata.contains_key(UNREACHED) =>
+                {
                     cause = error.clone()
                 }
                 Some(Ok(Update::Stale(error)) | Err(error)) => return Err(error.clone()),
@@ -338,6 +351,8 @@ struct Reader {
     client: Client,
     request: v1::WatchRequest,
     sender: mpsc::Sender<Item>,
+    /// `None` if the application reads the watch, and so receives its errors.
+    failures: Option<FailureLog>,
     stream: Option<ServerStream>,
     /// What the application was last told.
     is_synced: bool,
@@ -349,20 +364,29 @@ struct Reader {
 impl Reader {
     async fn run(mut self) {
         let mut backoff = backoff();
+        let mut refused = Backoff::new(REFUSED_PAUSE_FIRST, REFUSED_PAUSE_MAX);
         loop {
-            match self.forward().await {
-                Ok(()) => backoff.reset(),
-                Err(error) if may_retry(Kind::Read, &error) => {
-                    if !self.is_stale {
-                        info!(start = %self.request.start.escape_ascii(), error = error.message, "watch was interrupted");
-                        self.is_stale = true;
-                        self.is_synced = false;
-                        self.send(Some(Ok(Update::Stale(error)))).await;
-                    }
-                    sleep(jittered(backoff.fail())).await;
-                }
-                Err(error) => return self.send(Some(Err(error))).await,
+            let result = self.forward().await;
+            let is_new_cause = self.failures.as_mut().is_some_and(|failures| failures.record(&result));
+            let Err(error) = result else {
+                backoff.reset();
+                refused.reset();
+                continue;
+            };
+            let pause = match may_retry(Kind::Read, &error) {
+                true => backoff.fail(),
+                false if self.failures.is_some() => refused.fail(),
+                false => return self.send(Some(Err(error))).await,
+            };
+            if !self.is_stale {
+                info!(start = %self.request.start.escape_ascii(), error = error.message, "watch was interrupted");
             }
+            if !self.is_stale || is_new_cause {
+                self.is_stale = true;
+                self.is_synced = false;
+                self.send(Some(Ok(Update::Stale(error)))).await;
+            }
+            sleep(jittered(pause)).await;
         }
     }
 

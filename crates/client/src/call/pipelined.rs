@@ -34,6 +34,7 @@ impl Caller<'_> {
     ) -> Option<Result<Response<R>, Failed>> {
         let started = Instant::now();
         let PipelinedCall { pending, decode } = call;
+        endpoint.health.note_request();
         let result = match pending.response(kind, self.send_timeout(), deadline).await? {
             Ok(answer) => match convert_response(answer, decode) {
                 (Ok(message), metadata) => {
