@@ -17,6 +17,10 @@ const (
 	updatesAhead = 16
 	// maxSilence is the longest time between two messages of a watch that works.
 	maxSilence = 8 * time.Second
+
+	// The first and the longest pause after a refusal. Usually, a person has to fix its cause.
+	firstRefusedPause = 500 * time.Millisecond
+	maxRefusedPause   = 5 * time.Second
 )
 
 type updateKind int
@@ -55,6 +59,8 @@ type feed struct {
 
 	// Only the goroutine of the feed uses the other fields.
 	request *v1.WatchRequest
+	// failures is nil if the application receives the errors. Otherwise, the feed also continues after a refusal.
+	failures *failureLog
 	// stream is nil between two streams.
 	stream *transport.Stream
 	// What the consumer knows.
@@ -63,11 +69,11 @@ type feed struct {
 	owesReset bool
 }
 
-func (c *Client) startFeed(ctx context.Context, keys Keys, o options) (*feed, error) {
+func (c *Client) startFeed(ctx context.Context, keys Keys, o options, failures *failureLog) (*feed, error) {
 	if err := keys.check(); err != nil {
 		return nil, err
 	}
-	f := &feed{client: c, lifetime: ctx, updates: make(chan update, updatesAhead)}
+	f := &feed{client: c, lifetime: ctx, failures: failures, updates: make(chan update, updatesAhead)}
 	f.ctx, f.cancel = context.WithCancelCause(ctx)
 	f.request = &v1.WatchRequest{
 		Start:       []byte(keys.start),
@@ -89,24 +95,42 @@ func (f *feed) run() {
 	defer f.closeStream()
 	defer context.AfterFunc(f.client.pool.Context(), func() { f.cancel(closed("client")) })()
 	pauses := transport.NewRetryBackoff()
+	refusedPauses := transport.NewBackoff(firstRefusedPause, maxRefusedPause)
 	for f.ctx.Err() == nil {
-		switch err := f.forward(); {
+		err := f.forward()
+		isNewCause := f.failures != nil && f.failures.record(err)
+		switch {
 		case err == nil:
 			pauses.Reset()
+			refusedPauses.Reset()
 		case f.ctx.Err() != nil:
-		case errors.Is(err, ErrAccessDenied) || errors.Is(err, ErrInvalidArgument) || isFinal(err):
+		case isFinal(err) || isRefusal(err) && f.failures == nil:
 			f.cancel(err)
+		case isRefusal(err):
+			f.interrupt(err, isNewCause, refusedPauses.NextBackOff())
 		default:
-			f.closeStream()
-			if !f.isInterrupted {
-				f.client.pool.Logger().Info("watch was interrupted", "start", string(f.request.Start), "error", err)
-				f.isInterrupted = true
-				f.isSynced = false
-				f.send(update{kind: interrupted, err: err})
-			}
-			transport.Sleep(f.ctx, pauses.NextBackOff())
+			f.interrupt(err, isNewCause, pauses.NextBackOff())
 		}
 	}
+}
+
+// isRefusal reports whether the application has to know of an error, because waiting alone does not help.
+func isRefusal(err error) bool {
+	return errors.Is(err, ErrAccessDenied) || errors.Is(err, ErrInvalidArgument)
+}
+
+// interrupt closes the stream, reports that to the consumer, and pauses.
+func (f *feed) interrupt(err error, isNewCause bool, pause time.Duration) {
+	f.closeStream()
+	if !f.isInterrupted {
+		f.client.pool.Logger().Info("watch was interrupted", "start", string(f.request.Start), "error", err)
+	}
+	if !f.isInterrupted || isNewCause {
+		f.isInterrupted = true
+		f.isSynced = false
+		f.send(update{kind: interrupted, err: err})
+	}
+	transport.Sleep(f.ctx, pause)
 }
 
 // failure returns why the feed has ended, or nil.
@@ -159,7 +183,8 @@ func (f *feed) forward() error {
 func (f *feed) receive() (*v1.WatchResponse, []Event, error) {
 	if f.stream == nil {
 		var err *transport.Error
-		deadline := time.Now().Add(f.client.timeout)
+		// Whoever waits for the start needs the reason of a failure before the timeout.
+		deadline := time.Now().Add(f.client.timeout / 10 * 9)
 		if f.stream, err = f.client.pool.Open(f.ctx, deadline, v1.Kv_Watch_FullMethodName, proto.CloneOf(f.request)); err != nil {
 			return nil, nil, publicError(err)
 		}

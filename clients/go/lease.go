@@ -183,8 +183,11 @@ func (l *lease) run(start claim) {
 		l.client.pool.Go(func() { l.watch(l.hold.context(), l.first) })
 	}
 	l.renewUntilLost(own)
+	failures := l.client.newFailureLog("registering a key again")
 	for l.recovery == byRewrite && l.wanted.Err() == nil {
-		if rewritten, err := byPut(IfAbsent())(l); err == nil {
+		rewritten, err := byPut(IfAbsent())(l)
+		failures.record(err)
+		if err == nil {
 			own = rewritten
 			l.renewUntilLost(own)
 		} else {
@@ -243,10 +246,13 @@ func (l *lease) confirm(own Outcome) error {
 // renewUntilLost also returns when the key is no longer wanted.
 func (l *lease) renewUntilLost(own Outcome) {
 	third := l.ttl / 3
+	failures := l.client.newFailureLog("renewing a lock or a registration")
 	// Renew the key after a third of its time to live, so that there is enough time to retry.
 	for l.timeToRenew() > 0 && l.awaitRenewal(max(l.hold.timeLeft()-2*third, min(minLeasePause, third))) {
 		startedAt := clock.Now()
-		switch err := l.touch(l.wanted, own, min(l.timeToRenew(), defaultTimeout)); {
+		err := l.touch(l.wanted, own, min(l.timeToRenew(), defaultTimeout))
+		failures.record(err)
+		switch {
 		case err == nil:
 			l.hold.extend(startedAt)
 		case errors.Is(err, ErrConditionFailed):
@@ -279,7 +285,7 @@ func (l *lease) watch(held context.Context, own Outcome) {
 	case <-held.Done():
 		return
 	}
-	changes, err := l.client.startFeed(held, Key(l.key), options{given: ofKeysOnly})
+	changes, err := l.client.startFeed(held, Key(l.key), options{given: ofKeysOnly}, l.client.newFailureLog("watching a lock"))
 	if err != nil {
 		return
 	}

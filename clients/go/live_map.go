@@ -30,7 +30,7 @@ func (c *Client) LiveMap(ctx context.Context, keys Keys) (*LiveMap, error) {
 }
 
 func (c *Client) liveMap(ctx context.Context, keys Keys) (*LiveMap, error) {
-	f, err := c.startFeed(ctx, keys, options{})
+	f, err := c.startFeed(ctx, keys, options{}, c.newFailureLog("updating a live map"))
 	if err != nil {
 		return nil, err
 	}
@@ -47,8 +47,7 @@ func (c *Client) liveMap(ctx context.Context, keys Keys) (*LiveMap, error) {
 
 func (m *LiveMap) firstCopy() (map[string]Record, error) {
 	var cause error = newError(ErrUnavailable, transport.DeadlineExceeded, "the records have not arrived in time")
-	// If the feed can't open a stream, it reports the reason at the end of the timeout.
-	limit := m.feed.client.timeout + maxUnread
+	limit := m.feed.client.timeout
 	timeout := time.NewTimer(limit)
 	defer timeout.Stop()
 	records := map[string]Record{}
@@ -60,6 +59,8 @@ func (m *LiveMap) firstCopy() (map[string]Record, error) {
 				return nil, m.feed.failure()
 			case u.kind == synced:
 				return records, nil
+			case isRefusal(u.err):
+				return nil, u.err
 			case u.kind == interrupted:
 				cause = u.err
 			case u.kind == reset:
@@ -84,6 +85,8 @@ func (m *LiveMap) follow() {
 			m.change(func() {
 				m.staleness = newError(ErrUnavailable, transport.Unavailable, "the watch was reset, and is copying the records")
 			})
+		case isRefusal(u.err):
+			m.change(func() { m.staleness = u.err })
 		case u.kind == interrupted:
 			m.change(func() { m.staleness = lostContact(u.err) })
 		case u.kind == synced:
@@ -143,7 +146,8 @@ func (m *LiveMap) Snapshot() map[string]Record {
 }
 
 // Err returns why the records may be outdated, or nil. The map notices a loss of contact within 10 seconds, keeps its
-// records, and catches up automatically. It stops for good if it is closed, if its context ends, or with [ErrAccessDenied].
+// records, and catches up automatically. After [ErrAccessDenied], it does so once the token has been replaced in its file, or
+// the user has its rights again. It only stops if it is closed, if its context ends, or with [ErrClusterChanged].
 func (m *LiveMap) Err() error {
 	if err := m.feed.failure(); err != nil {
 		return err

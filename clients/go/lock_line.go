@@ -196,7 +196,7 @@ func (w *waiter) awaitTurn(ctx context.Context) (bool, error) {
 func (w *waiter) awaitGone(ctx context.Context, key string, blocks func(Record) bool) error {
 	watching, cancel := context.WithCancel(ctx)
 	defer cancel()
-	changes, err := w.client.startFeed(watching, Key(key), options{given: ofKeysOnly})
+	changes, err := w.client.startFeed(watching, Key(key), options{given: ofKeysOnly}, nil)
 	if err != nil {
 		return err
 	}

@@ -52,10 +52,17 @@ func (c *Client) Snapshot(ctx context.Context, ranges ...Keys) (*Snapshot, error
 // newSnapshot renews a snapshot with reads of the first key of one of its ranges.
 func (c *Client) newSnapshot(id string, keys Keys) *Snapshot {
 	ctx, stop := context.WithCancel(context.Background())
+	failures := c.newFailureLog("renewing a snapshot")
 	renewSnapshot(ctx, func() error {
 		ctx, cancel := context.WithTimeout(ctx, c.patience())
 		defer cancel()
 		_, err := c.unobserved.get(ctx, &v1.GetRequest{Key: []byte(cmp.Or(keys.start, "\x00")), Snapshot: id})
+		if errors.Is(err, ErrNotFound) {
+			err = nil
+		}
+		if !errors.Is(err, ErrSnapshotExpired) {
+			failures.record(err)
+		}
 		return err
 	})
 	snapshot := &Snapshot{client: c, id: id, stopRenewals: stop}

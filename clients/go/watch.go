@@ -88,7 +88,7 @@ func (c *Client) Watch(ctx context.Context, keys Keys, opts ...WatchOption) (*Wa
 }
 
 func (c *Client) watch(ctx context.Context, keys Keys, o options) (*Watcher, error) {
-	f, err := c.startFeed(ctx, keys, o)
+	f, err := c.startFeed(ctx, keys, o, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -104,8 +104,7 @@ func (c *Client) watch(ctx context.Context, keys Keys, o options) (*Watcher, err
 
 func (w *Watcher) awaitStart(needsSync bool) error {
 	var cause error = newError(ErrUnavailable, transport.DeadlineExceeded, "the watch has not started in time")
-	// If the feed can't open a stream, it reports the reason at the end of the timeout.
-	timeout := time.After(w.feed.client.timeout + maxUnread)
+	timeout := time.After(w.feed.client.timeout)
 	for {
 		select {
 		case u, ok := <-w.feed.updates:

@@ -39,6 +39,9 @@ type call struct {
 	tried      []*node
 	pauses     Backoff
 	maxAttempt time.Duration
+	// patience is how much silence an attempt accepts. It doubles with each timeout, because on a slow connection, a large
+	// request also delays the check.
+	patience time.Duration
 	// isSlow says whether a healthy node may need seconds for the call, so that a shorter attempt would never succeed.
 	isSlow bool
 	// failure best explains why the call has not succeeded yet.
@@ -52,8 +55,9 @@ type attempt struct {
 	cluster  *cluster
 	started  time.Time
 	deadline time.Time
-	// responses is the node's count when the attempt started.
-	responses uint64
+	patience time.Duration
+	// leader is the one in the routing table when the attempt started, or nil.
+	leader *node
 }
 
 // Deadline returns when a call that starts now has to end.
@@ -65,7 +69,7 @@ func (p *Pool) Deadline(ctx context.Context) time.Time {
 }
 
 func (p *Pool) newCall(ctx context.Context, deadline time.Time) *call {
-	return &call{pool: p, ctx: ctx, deadline: deadline, pauses: NewRetryBackoff(), maxAttempt: maxAttempt}
+	return &call{pool: p, ctx: ctx, deadline: deadline, pauses: NewRetryBackoff(), maxAttempt: maxAttempt, patience: maxSilence}
 }
 
 // next returns the next attempt. If there is none, it returns an error that assumes that nothing was written.
@@ -75,10 +79,15 @@ func (c *call) next(to route) (attempt, *Error) {
 		if err != nil {
 			return attempt{}, err
 		}
-		if n := c.choose(own, to); n != nil {
+		var leader *node
+		if to.toLeader {
+			leader = own.leaderOf(to.hash)
+		}
+		if n := c.choose(leader); n != nil {
+			n.noteRequest()
 			now := time.Now()
 			deadline := now.Add(c.timeFor(n, now))
-			return attempt{route: to, node: n, cluster: own, started: now, deadline: deadline, responses: n.responses.Load()}, nil
+			return attempt{route: to, node: n, cluster: own, started: now, deadline: deadline, patience: c.patience, leader: leader}, nil
 		}
 		// No node has served the call, so the cluster may have been replaced, or have new addresses.
 		c.pool.discover()
@@ -132,11 +141,9 @@ func (c *call) giveUp(cause error) *Error {
 }
 
 // choose returns nil at the end of a round.
-func (c *call) choose(own *cluster, to route) *node {
-	if to.toLeader {
-		if leader := own.leaderOf(to.hash); leader != nil && !slices.Contains(c.tried, leader) && leader.shouldTry() {
-			return leader
-		}
+func (c *call) choose(leader *node) *node {
+	if leader != nil && !slices.Contains(c.tried, leader) && leader.shouldTry() {
+		return leader
 	}
 	if n := c.pool.pick(c.tried); n != nil {
 		return n
@@ -192,25 +199,24 @@ func (c *call) wait(done <-chan struct{}, until time.Time) bool {
 func (c *call) observe(a attempt, forwarded hint, err *Error) {
 	switch {
 	case err == nil || err.isResponse:
-		a.node.responses.Add(1)
+		a.node.noteResponse()
 		if err != nil && (err.Reason == ShuttingDown || err.Reason == WrongCluster) {
 			a.node.fail(err)
 		} else {
-			a.node.setHealthy(true)
+			a.node.markHealthy()
 		}
 		if err == nil {
 			c.pool.config.Credential.wasAccepted.Store(true)
 		}
 	case !err.isTimeout():
 		a.node.fail(err)
-	case time.Since(a.started) >= minAttempt:
+	case time.Since(a.started) < minAttempt:
+		// A very short deadline can expire even though the node is healthy. Its silence will show that.
+	case a.node.silence() >= minAttempt:
 		a.node.fail(err)
-		if a.node.responses.Load() == a.responses {
-			a.node.reconnect()
-		}
-	case c.ctx.Err() != context.Canceled:
-		// A very short deadline can expire even though the node is healthy.
-		a.node.check()
+		a.node.reconnect()
+	case time.Until(a.deadline) <= 0:
+		a.node.fail(err)
 	}
 
 	switch {
@@ -235,6 +241,9 @@ func (c *call) tryElsewhere(a attempt, err *Error) {
 	c.record(err)
 	if time.Since(a.started) > c.maxAttempt*3/4 {
 		c.maxAttempt *= 2
+	}
+	if err.isTimeout() {
+		c.patience = min(2*c.patience, forever)
 	}
 }
 

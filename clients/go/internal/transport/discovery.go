@@ -90,10 +90,10 @@ func (p *Pool) identifyAll(own *cluster) (map[string][]*node, *Error) {
 	responses := make(chan response, len(nodes))
 	for _, n := range nodes {
 		p.Go(func() {
-			identity, err := n.identify()
+			identity, err := n.identify(p.ctx)
 			id := identity.GetClusterId()
 			if current := p.cluster.Load(); current != nil && current.id == id {
-				n.setHealthy(true)
+				n.markHealthy()
 			}
 			isEligible := own == nil || own.id == id || slices.Contains(identity.GetAncestors(), own.id)
 			responses <- response{n, id, err, isEligible}
@@ -135,7 +135,11 @@ func (p *Pool) adopt(id string, members []*node) {
 		return slices.DeleteFunc(nodes, func(n *node) bool { return n.isLearned && !slices.Contains(members, n) })
 	})
 	for _, n := range p.all() {
-		n.setHealthy(slices.Contains(members, n))
+		if slices.Contains(members, n) {
+			n.markHealthy()
+		} else {
+			n.skip(firstCheckPause)
+		}
 	}
 	if previous := p.cluster.Swap(newCluster(id)); previous != nil {
 		close(previous.isLeft)

@@ -15,10 +15,6 @@ import (
 )
 
 const (
-	// The first and the longest pause before a failed node is checked. The first is shorter than an election.
-	firstCheckPause = 250 * time.Millisecond
-	maxCheckPause   = 4 * time.Second
-
 	// maxLongStreams limits the scans and watches on a connection. A node allows 1024 streams, which calls need too.
 	maxLongStreams = 256
 
@@ -33,23 +29,14 @@ type node struct {
 	// isLearned says whether the cluster has reported the address. Otherwise, it is configured.
 	isLearned bool
 	pipelines pipelines
-
-	// Calls skip a node until it has passed a check.
-	isHealthy atomic.Bool
-	// isLogged says whether the log says that the node is unavailable.
-	isLogged atomic.Bool
-	// responses counts the attempts that the node has answered.
-	responses atomic.Uint64
+	health
 
 	mu       sync.Mutex
 	isClosed bool
 	// Calls use the first connection. The others are only for scans and watches.
 	connections []*connection
 	// retired contains the connections before the last reconnect, until they are closed.
-	retired     []*connection
-	isChecking  bool
-	nextCheck   time.Time
-	checkPauses Backoff
+	retired []*connection
 }
 
 type connection struct {
@@ -58,7 +45,7 @@ type connection struct {
 }
 
 func newNode(pool *Pool, at endpoint, isLearned bool) *node {
-	return &node{endpoint: at, pool: pool, isLearned: isLearned, checkPauses: NewBackoff(firstCheckPause, maxCheckPause)}
+	return &node{endpoint: at, pool: pool, isLearned: isLearned, health: health{created: time.Now(), isNeeded: make(chan struct{}, 1)}}
 }
 
 // connection returns the connection for a call. For a long stream, it returns one with room, and counts the stream.
@@ -91,6 +78,7 @@ func (n *node) close() {
 	n.mu.Lock()
 	n.isClosed = true
 	n.isHealthy.Store(false)
+	n.endChecks()
 	connections := slices.Concat(n.connections, n.retired)
 	n.mu.Unlock()
 	closeAll(connections)
@@ -151,11 +139,15 @@ func (n *node) invoke(ctx context.Context, to *cluster, method string, request, 
 }
 
 // identify asks the node for the id of its cluster.
-func (n *node) identify() (*v1.IdentifyResponse, *Error) {
-	ctx, cancel := context.WithTimeout(n.pool.ctx, connectTimeout)
+func (n *node) identify(ctx context.Context) (*v1.IdentifyResponse, *Error) {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	var response v1.IdentifyResponse
-	if _, err := n.invoke(ctx, nil, v1.Cluster_Identify_FullMethodName, &v1.IdentifyRequest{}, &response); err != nil {
+	_, err := n.invoke(ctx, nil, v1.Cluster_Identify_FullMethodName, &v1.IdentifyRequest{}, &response)
+	if err == nil || err.isResponse {
+		n.noteResponse()
+	}
+	if err != nil {
 		return nil, err.withoutEffect()
 	}
 	n.pool.config.Credential.noteUser(response.User)
@@ -163,60 +155,4 @@ func (n *node) identify() (*v1.IdentifyResponse, *Error) {
 		return nil, &Error{Reason: Unavailable, Message: n.address + ": the node has no cluster yet", isResponse: true}
 	}
 	return &response, nil
-}
-
-// shouldTry reports whether the node is healthy. If not, it starts a check when one is due.
-func (n *node) shouldTry() bool {
-	if n.isHealthy.Load() {
-		return true
-	}
-	n.check()
-	return false
-}
-
-// check finds out in the background whether the node serves the client's cluster.
-func (n *node) check() {
-	n.mu.Lock()
-	isDue := !n.isChecking && !n.isClosed && !time.Now().Before(n.nextCheck)
-	n.isChecking = n.isChecking || isDue
-	n.mu.Unlock()
-	if !isDue {
-		return
-	}
-	n.pool.Go(func() {
-		identity, _ := n.identify()
-		id := identity.GetClusterId()
-		own := n.pool.cluster.Load()
-		n.setHealthy(own != nil && own.id == id)
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		n.isChecking = false
-	})
-}
-
-// fail marks the node as unhealthy because of a call. Checks log nothing, since the client may have no route to a learned node.
-func (n *node) fail(err *Error) {
-	n.setHealthy(false)
-	if n.pool.ctx.Err() == nil && !n.isLogged.Swap(true) {
-		n.pool.Logger().Warn("node is unavailable", "node", n.address, "error", err.Message)
-	}
-}
-
-func (n *node) setHealthy(isHealthy bool) {
-	if isHealthy && n.isLogged.Load() && n.isLogged.Swap(false) {
-		n.pool.Logger().Info("node is available again", "node", n.address)
-	}
-	if isHealthy && n.isHealthy.Load() {
-		return
-	}
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.isHealthy.Store(isHealthy && !n.isClosed)
-	if now := time.Now(); isHealthy {
-		n.checkPauses.Reset()
-		n.nextCheck = now
-	} else if !now.Before(n.nextCheck) {
-		// Concurrent calls that fail together count as one failure.
-		n.nextCheck = now.Add(n.checkPauses.NextBackOff())
-	}
 }

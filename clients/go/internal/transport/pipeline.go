@@ -68,26 +68,14 @@ func (ps *pipelines) call(ctx context.Context, a attempt, request *v1.PipelineRe
 	if p == nil {
 		return nil, nil
 	}
-	timeout := a.deadline.Sub(a.started)
-	c := p.start(request, timeout)
+	c := p.start(request, a.deadline.Sub(a.started))
 	if c == nil {
 		return nil, nil
 	}
-	timer := time.NewTimer(timeout)
-	defer timer.Stop()
-	select {
-	case <-c.done:
+	if a.await(ctx, c.done) {
 		return c.response, c.err
-	case <-timer.C:
-	case <-ctx.Done():
 	}
-	select {
-	case <-c.done:
-		// After a pause of the process, everything is ready at the same time.
-		return c.response, c.err
-	default:
-		return nil, noResponse(a.node, !p.withdraw(c))
-	}
+	return nil, noResponse(a.node, !p.withdraw(c))
 }
 
 // get returns the pipeline for a cluster, or nil. If there is none, it starts to open one.

@@ -1,7 +1,8 @@
 // Package transport brings calls to the nodes of one cluster, as docs/reference/client-protocol.md specifies.
 //
 // A [Pool] has the nodes. A call (call.go) tries one after another until its deadline, starting with the leader from the
-// routing table (routes.go). Whether a write may be sent again is decided in progress.go alone.
+// routing table (routes.go), and skips those that don't respond (health.go). Whether a write may be sent again is
+// decided in progress.go alone.
 package transport
 
 import (

@@ -144,5 +144,9 @@ func (a attempt) send(ctx context.Context, request *v1.PipelineRequest) (*v1.Pip
 func (a attempt) invoke(ctx context.Context, method string, request, response proto.Message) (hint, *Error) {
 	ctx, cancel := context.WithDeadline(ctx, a.deadline)
 	defer cancel()
+	go func() {
+		a.await(ctx, nil)
+		cancel()
+	}()
 	return a.node.invoke(ctx, a.cluster, method, request, response)
 }

@@ -26,7 +26,10 @@ type Stream struct {
 func (p *Pool) Open(ctx context.Context, deadline time.Time, method string, request proto.Message) (*Stream, *Error) {
 	var stream *Stream
 	err := p.newCall(ctx, deadline).read(routeOfStream(request), func(a attempt) (_ hint, err *Error) {
-		stream, err = a.node.open(ctx, a.cluster, method, request, a.deadline.Sub(a.started))
+		if stream, err = a.open(ctx, method, request); err != nil {
+			// A background task also retries the errors that end this call, and they may be those of one node.
+			p.avoid(a.node)
+		}
 		return hint{}, err
 	})
 	return stream, err
@@ -45,18 +48,25 @@ func routeOfStream(request proto.Message) route {
 	return toLeaderOf(keyhash.Of(scan.Start))
 }
 
-func (n *node) open(ctx context.Context, to *cluster, method string, request proto.Message, timeout time.Duration) (*Stream, *Error) {
+func (a attempt) open(ctx context.Context, method string, request proto.Message) (*Stream, *Error) {
+	n := a.node
 	c, failure := n.connection(true)
 	if failure != nil {
 		return nil, failure
 	}
-	ctx, cancel := context.WithCancel(n.withMetadata(ctx, to))
+	ctx, cancel := context.WithCancel(n.withMetadata(ctx, a.cluster))
 	s := &Stream{node: n, ctx: ctx}
 	s.Close = sync.OnceFunc(func() {
 		cancel()
 		c.longStreams.Add(-1)
 	})
-	defer time.AfterFunc(timeout, s.Close).Stop()
+	hasStarted := make(chan struct{})
+	defer close(hasStarted)
+	go func() {
+		if !a.await(ctx, hasStarted) {
+			s.Close()
+		}
+	}()
 	if err := s.start(c, method, request); err != nil {
 		s.Close()
 		return nil, errorOfStatus(n, err, false)

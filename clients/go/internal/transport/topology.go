@@ -19,10 +19,11 @@ const (
 	maxTopologyPause   = 8 * time.Second
 )
 
-// followTopology keeps the nodes and the routing table current, even while the client makes no calls. It ignores all
-// errors, because calls work without a table.
+// followTopology keeps the nodes and the routing table current, even while the client makes no calls. It retries after
+// all errors, which no call needs to see, because calls work without a table.
 func (p *Pool) followTopology() {
 	pauses := NewBackoff(firstTopologyPause, maxTopologyPause)
+	failures := p.NewFailureLog("following the topology")
 	var source, previous *node
 	for {
 		if source == nil {
@@ -36,7 +37,7 @@ func (p *Pool) followTopology() {
 			p.discover()
 			source = p.fallback()
 		}
-		better, hasWorked := p.followAt(source)
+		better, hasWorked := p.followAt(source, failures)
 		if hasWorked {
 			pauses.Reset()
 		}
@@ -48,11 +49,14 @@ func (p *Pool) followTopology() {
 }
 
 // followAt reads the stream of one node until it breaks, or until another node turns out to know a newer topology.
-func (p *Pool) followAt(source *node) (better *node, hasWorked bool) {
+func (p *Pool) followAt(source *node, failures *FailureLog) (better *node, hasWorked bool) {
 	own := p.cluster.Load()
 	ctx, cancel := context.WithTimeout(p.ctx, forever)
 	defer cancel()
-	stream, err := source.open(ctx, own, v1.Cluster_WatchTopology_FullMethodName, &v1.WatchTopologyRequest{}, topologyTimeout)
+	now := time.Now()
+	a := attempt{node: source, cluster: own, started: now, deadline: now.Add(topologyTimeout), patience: maxSilence}
+	stream, err := a.open(ctx, v1.Cluster_WatchTopology_FullMethodName, &v1.WatchTopologyRequest{})
+	failures.Record(err)
 	if err != nil {
 		return nil, false
 	}
