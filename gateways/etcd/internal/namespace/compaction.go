@@ -51,31 +51,40 @@ func (n *Namespace) sweepLater() error {
 // comes one retention after its start.
 func (n *Namespace) compactAutomatically() {
 	keep := n.config.Compaction
+	hasFailed := false
+	compact := func(revision int64) {
+		err := n.compact(revision)
+		if err != nil && !hasFailed && n.ctx.Err() == nil {
+			slog.Warn("automatic compaction has failed; the next one makes up for it", "error", err)
+		}
+		hasFailed = err != nil
+	}
 	var samples []int64
 	for keep.Time > 0 && sleep(n.ctx, keep.Time/samplesPerRetention) {
 		head, _ := n.Head()
 		samples = append(samples, head.Revision)
 		if len(samples) > samplesPerRetention {
-			n.compact(samples[0])
+			compact(samples[0])
 			samples = samples[1:]
 		}
 	}
 	for keep.Revisions > 0 && sleep(n.ctx, revisionInterval) {
 		head, _ := n.Head()
-		n.compact(head.Revision - keep.Revisions)
+		compact(head.Revision - keep.Revisions)
 	}
 }
 
-func (n *Namespace) compact(revision int64) {
+func (n *Namespace) compact(revision int64) error {
 	if head, _ := n.Head(); revision <= max(head.Compacted, 1) {
-		return
+		return nil
 	}
 	err := n.writeInternal(n.ctx, nil, func(batch *mvcc.Batch) error {
 		_, err := batch.Compact(revision)
 		return err
 	})
 	// The application or another gateway may have been faster.
-	if err != nil && err != rpctypes.ErrGRPCCompacted && n.ctx.Err() == nil {
-		slog.Warn("automatic compaction has failed; the next one makes up for it", "error", err)
+	if err == rpctypes.ErrGRPCCompacted {
+		return nil
 	}
+	return err
 }

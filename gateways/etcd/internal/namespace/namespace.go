@@ -19,8 +19,13 @@ import (
 	"github.com/rushkv/rushkv/gateways/etcd/internal/mvcc"
 )
 
-// retryPause is the time between two runs of a background task.
-const retryPause = time.Second
+const (
+	// retryPause is the time between two runs of a background task. While RushKV refuses the task, it doubles up to maxRetryPause.
+	retryPause    = time.Second
+	maxRetryPause = 4 * time.Second
+	// A task that fails after this time has worked in between. A refusal takes much less.
+	minWorkingTime = 10 * time.Second
+)
 
 var errJumped = errors.New("the namespace was restored")
 
@@ -93,15 +98,25 @@ func open(ctx context.Context, client *rushkv.Client, config Config, mayCreate b
 // repeat runs a task again and again, with a pause, until the namespace ends.
 func (n *Namespace) repeat(activity string, task func() error) {
 	n.tasks.Go(func() {
-		hasFailed := false
+		pause, hasWarned := retryPause, false
 		for n.ctx.Err() == nil {
+			started := time.Now()
 			err := task()
-			// An outage is reported once, for all tasks.
-			if err != nil && !hasFailed && n.ctx.Err() == nil && !errors.Is(err, rushkv.ErrUnavailable) {
+			if err == nil || time.Since(started) >= minWorkingTime {
+				pause, hasWarned = retryPause, false
+			}
+			switch {
+			case err == nil || n.ctx.Err() != nil:
+			case errors.Is(err, rushkv.ErrUnavailable):
+				// An outage is reported once, for all tasks. The library has already paused between its attempts.
+				pause = retryPause
+			case hasWarned:
+				pause = min(2*pause, maxRetryPause)
+			default:
+				hasWarned = true
 				slog.Warn(activity+" has failed; retrying", "error", err)
 			}
-			hasFailed = err != nil
-			sleep(n.ctx, retryPause)
+			sleep(n.ctx, pause)
 		}
 	})
 }

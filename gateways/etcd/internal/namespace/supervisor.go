@@ -38,9 +38,17 @@ func (s *Supervisor) open(ctx context.Context, mayCreate bool) {
 		slog.Info("opened the namespace", "namespace", s.config.Name, "revision", head.Revision)
 	case before == nil && errors.Is(err, rushkv.ErrAccessDenied):
 		// The program exits with this error.
-	case ctx.Err() == nil && (before == nil || before.err == nil || before.err.Error() != err.Error()):
+	case ctx.Err() == nil && (before == nil || before.err == nil || causeOf(before.err) != causeOf(err)):
 		slog.Error("can't open the namespace", "namespace", s.config.Name, "error", err)
 	}
+}
+
+// causeOf leaves out the message of a failed call, because that names another node with each attempt.
+func causeOf(err error) string {
+	if details, ok := errors.AsType[*rushkv.Error](err); ok {
+		return details.Reason
+	}
+	return err.Error()
 }
 
 // Run returns when the context has ended, and all tasks with it.
