@@ -3,12 +3,13 @@
 import contextlib
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from harness import WAIT_MAX, poll
-from harness.driver import Failure
+from harness import WAIT_MAX, SecuredCluster, poll
+from harness.driver import DRIVERS, Driver, Failure
 
 
 class Workload:
@@ -112,6 +113,42 @@ def test_promises_hold_if_responses_are_lost(proxied, connect):
                 time.sleep(0.2)
             workload.wait_for_progress()
     assert workload.unknown_additions == 0
+
+
+def add_during_hang(client: Driver, key: str, timeout: float) -> None:
+    """Add to a new counter until that succeeds, and check that no addition took effect twice."""
+    outcomes: list[str] = []
+
+    def has_added() -> bool:
+        outcomes.append(client.outcome("add", key=key, timeout=timeout))
+        return outcomes[-1] == "ok"
+
+    poll("a write succeeds", has_added, WAIT_MAX, every=0)
+    assert 1 <= int(client.call("get", key=key)) <= 1 + outcomes.count("unknown")
+    assert timeout < WAIT_MAX or outcomes == ["ok"]
+
+
+def has_all_nodes(client: Driver) -> bool:
+    logs = client.call("logs")
+    lost, back = (sum(line.startswith(f"node is {state}") for line in logs) for state in ("unavailable", "available"))
+    return lost == back
+
+
+def test_each_node_hangs_in_turn_twice(cluster: SecuredCluster, start_driver: Callable[..., Driver]) -> None:
+    # All libraries share the hangs, which take most of the time.
+    clients = [(start_driver(library, cluster.url), timeout) for library in DRIVERS for timeout in (0.25, WAIT_MAX)]
+    for turn in range(6):
+        tag = cluster.key_led_by(turn % 3)
+        for client, _ in clients:
+            client.call("add", key=tag)
+        with ThreadPoolExecutor(len(clients)) as threads, cluster.frozen(turn % 3):
+            additions = [
+                threads.submit(add_during_hang, client, f"{{{tag}}}{turn}/{number}", timeout)
+                for number, (client, timeout) in enumerate(clients)
+            ]
+            for addition in additions:
+                addition.result()
+        poll("the idle clients see the node return", lambda: all(has_all_nodes(it) for it, _ in clients), WAIT_MAX)
 
 
 def test_a_revoked_token_ends_everything(shared, connect, key):

@@ -1,6 +1,7 @@
 """Clusters of real nodes on loopback, and the faults that they can have."""
 
 import contextlib
+import itertools
 import json
 import re
 import signal
@@ -96,6 +97,16 @@ class Cluster:
     def read(self, key):
         done = self.cli("get", key, ok=(0, 3))
         return done.stdout.removesuffix("\n") if done.returncode == 0 else None
+
+    def key_led_by(self, at: int) -> str:
+        """Wait until a node leads a partition, and return one of its keys."""
+        keys = (f"key{number}" for number in itertools.count())
+
+        def try_next_key() -> str:
+            key = next(keys)
+            return key if self.ask("partition", "show", key)["leader"] == self.nodes[at].name else ""
+
+        return poll(f"{self.nodes[at].name} leads a partition", try_next_key, 2 * WAIT_MAX)
 
     def add_user(self, name, *rules):
         """Return the `url` and the `token` of a new user."""
