@@ -76,16 +76,15 @@ impl FailureLog {
     /// Warns once between two successes, and returns whether it did so now. An outage is logged for its nodes instead, and a
     /// failed precondition is an answer.
     pub fn record<T>(&mut self, result: &Result<T>) -> bool {
-        match result {
-            Err(error) if is_temporary(error) => {}
-            Err(error) if error.reason != Reason::PreconditionFailed => {
-                if !std::mem::replace(&mut self.has_warned, true) {
-                    warn!(task = self.task, error = error.message, "background task has failed; retrying");
-                    return true;
-                }
+        match result.as_ref().err().filter(|error| error.reason != Reason::PreconditionFailed) {
+            Some(error) if !is_temporary(error) && !self.has_warned => {
+                self.has_warned = true;
+                warn!(task = self.task, error = error.message, "background task has failed; retrying");
+                return true;
             }
-            _ if std::mem::take(&mut self.has_warned) => {
-                info!(task = self.task, "background task works again")
+            None if self.has_warned => {
+                self.has_warned = false;
+                info!(task = self.task, "background task works again");
             }
             _ => {}
         }
