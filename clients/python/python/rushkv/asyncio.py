@@ -433,8 +433,7 @@ class LiveMap(BaseLiveMap):
     async def wait_for_change(self, timeout: Seconds | None = None) -> bool:
         """Wait until the records or `staleness` have changed since this thread or task last asked. Return False after the timeout.
 
-        Raises:
-            AccessDenied: The token was revoked, so the map no longer changes.
+        While the token is rejected, `staleness` says so, and the map keeps trying.
         """
         # If the background thread has stopped, the next read continues with another.
         with contextlib.suppress(Unavailable):
