@@ -345,7 +345,7 @@ fn settings_take_the_forms_that_people_type() {
         ("bootstrap = 'False'", "bootstrap = false"),
         ("weight = ' 2'", "weight = 2"),
         ("zone = 'a '", "zone = 'a'"),
-        ("peers = 'http://a:1/, b,'", "peers = ['a:1', 'b:8080']"),
+        ("peers = 'http://localhost:1/, [::1]:2,'", "peers = ['localhost:1', '[::1]:2']"),
         ("metrics.addr = 'OFF'", "metrics.addr = 'off'"),
         ("storage.engine = 'Sled'", "storage.engine = 'sled'"),
         ("log.level = 'WARNING, rushkv_raft = debug'", "log.level = 'warn,rushkv_raft=debug'"),

@@ -87,8 +87,9 @@ impl Client {
         loop {
             let snapshot = self.snapshot(ranges.clone()).await?;
             let result = body(snapshot.clone()).await;
-            // The result stands, and the snapshot also ends by itself.
-            let _ = snapshot.close().await;
+            // The result stands, and the snapshot also ends by itself. So the caller does not wait for this beyond its timeout.
+            let _ =
+                tokio::time::timeout_at(deadline, tokio::spawn(async move { snapshot.close().await })).await;
             match result {
                 Err(error) if error.reason == Reason::SnapshotExpired && Instant::now() < deadline => {}
                 result => return result,
