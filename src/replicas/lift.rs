@@ -83,10 +83,14 @@ impl Replicas {
 
     /// Returns whether a reader with this position has seen writes that a rollback of all disks has lost.
     pub(super) fn is_lost(&self, replica: &Replica, assignments: &Assignments, position: u64) -> bool {
-        // Leaders of earlier releases do hand out their elections, so an upgrade must not count. It needn't: if the copy is of a
-        // stopped node, all lost writes came after a lift.
-        let may_be_copy = !self.store.was_clean() && self.has_lifts();
-        assignments.has_skipped(position) || (may_be_copy && replica.feed.is_early_election(position))
+        assignments.has_skipped(position)
+            || replica.feed.doubtful_elections(self.may_be_copy()).contains(&position)
+    }
+
+    /// Leaders of earlier releases do hand out their elections, so an upgrade must not count. It needn't: if the copy is of a
+    /// stopped node, all lost writes came after a lift.
+    pub(super) fn may_be_copy(&self) -> bool {
+        !self.store.was_clean() && self.has_lifts()
     }
 
     /// A restart must not raise the version, which would end the way back to the previous release.

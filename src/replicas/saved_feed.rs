@@ -28,6 +28,8 @@ enum Frame {
     Changes(Vec<Change>),
     /// The changes are complete up to this revision.
     End { newest: u64 },
+    /// The [doubtful elections](Ring::doubtful_elections) of a partition. These come last, because earlier releases stop at them.
+    Elections { cluster_id: String, partition: PartitionId, revisions: Vec<u64> },
 }
 
 type Rings = Vec<(PartitionId, Arc<Ring>)>;
@@ -36,7 +38,9 @@ impl Replicas {
     /// Writes the file, as far as there is time. The groups must have stopped. This blocks.
     pub(crate) fn save_feed(&self, dir: &Path, deadline: Instant) {
         let Ok(cluster_id) = self.view.cluster_id() else { return };
-        if let Err(error) = save(&dir.join(FILE), &cluster_id, &self.intact_rings(), deadline) {
+        if let Err(error) =
+            save(&dir.join(FILE), &cluster_id, &self.intact_rings(), self.may_be_copy(), deadline)
+        {
             tracing::warn!(%error, "failed to save the recent changes; watchers may be reset");
             // The space may be needed to start again.
             let _ = std::fs::remove_file(dir.join(FILE));
@@ -61,12 +65,22 @@ impl Replicas {
     }
 }
 
-fn save(path: &Path, cluster_id: &str, rings: &Rings, deadline: Instant) -> io::Result<()> {
-    if rings.iter().all(|(_, ring)| ring.is_empty()) {
+fn save(
+    path: &Path,
+    cluster_id: &str,
+    rings: &Rings,
+    may_be_copy: bool,
+    deadline: Instant,
+) -> io::Result<()> {
+    let elections = Vec::from_iter(rings.iter().filter_map(|(partition, ring)| {
+        let revisions = Some(ring.doubtful_elections(may_be_copy)).filter(|all| !all.is_empty())?;
+        Some(Frame::Elections { cluster_id: cluster_id.into(), partition: *partition, revisions })
+    }));
+    if elections.is_empty() && rings.iter().all(|(_, ring)| ring.is_empty()) {
         return Ok(());
     }
     let mut file = BufWriter::new(File::create(path)?);
-    for (partition, ring) in rings.iter().filter(|(_, ring)| !ring.is_empty()) {
+    'rings: for (partition, ring) in rings.iter().filter(|(_, ring)| !ring.is_empty()) {
         let mut after = ring.floor();
         write_frame(
             &mut file,
@@ -77,13 +91,14 @@ fn save(path: &Path, cluster_id: &str, rings: &Rings, deadline: Instant) -> io::
                 return Err(io::Error::other("a ring has changed although its group has stopped"));
             };
             if Instant::now() >= deadline {
-                return file.flush();
+                break 'rings;
             }
             write_frame(&mut file, &Frame::Changes(batch.changes))?;
             after = batch.revision;
         }
         write_frame(&mut file, &Frame::End { newest: after })?;
     }
+    elections.iter().try_for_each(|frame| write_frame(&mut file, frame))?;
     file.flush()
 }
 
@@ -102,6 +117,13 @@ fn load(path: &Path, own_cluster_id: &str, rings: &Rings, memory: &FeedMemory) -
                     // The replica records later ones itself.
                     changes.retain(|change| change.revision <= *floor);
                     older.push(&changes, memory);
+                }
+            }
+            Frame::Elections { cluster_id, partition, revisions } => {
+                if let Some((_, ring)) =
+                    rings.iter().find(|(id, _)| *id == partition && cluster_id == own_cluster_id)
+                {
+                    ring.set_saved_elections(revisions);
                 }
             }
             Frame::End { newest } => {

@@ -357,7 +357,9 @@ async fn a_rollback_resets_only_the_watches_that_have_seen_lost_writes() {
         watch.position()
     };
     // The first lost write has the revision of the election that follows the rollback.
-    for (lost_writes, has_new_write) in [(1, false), (1, true), (2, false), (5, true)] {
+    for (lost_writes, has_new_write, is_restarted) in
+        [(1, false, false), (1, true, false), (1, false, true), (5, true, false)]
+    {
         let (_dir, mut nodes) = new_nodes(1, "fjall");
         let node = &mut nodes[0];
         node.start();
@@ -371,6 +373,11 @@ async fn a_rollback_resets_only_the_watches_that_have_seen_lost_writes() {
         node.kill();
         roll_back(node, &copy);
         node.start();
+        if is_restarted {
+            read(node).await;
+            node.stop();
+            node.start();
+        }
         let later = position(node).await;
         if has_new_write {
             write(node, "new").await;

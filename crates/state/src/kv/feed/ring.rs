@@ -132,6 +132,8 @@ struct State {
     waiters: Vec<Weak<Waiter>>,
     /// The revisions of the first elections that this process has applied.
     elections: Vec<u64>,
+    /// Those that an earlier process has saved, because lost writes may have had their revisions.
+    saved_elections: Vec<u64>,
 }
 
 impl State {
@@ -186,9 +188,15 @@ impl Ring {
         waiter.unchanged_until.load(Relaxed)
     }
 
-    /// Returns whether this is the revision of one of the first elections since the process has started.
-    pub fn is_early_election(&self, revision: u64) -> bool {
-        self.state.lock().elections.contains(&revision)
+    /// Returns the revisions of elections that a lost write may have had: the saved ones, or those of this process if it
+    /// may have started on a copy.
+    pub fn doubtful_elections(&self, may_be_copy: bool) -> Vec<u64> {
+        let state = self.state.lock();
+        if may_be_copy { state.elections.clone() } else { state.saved_elections.clone() }
+    }
+
+    pub fn set_saved_elections(&self, revisions: Vec<u64>) {
+        self.state.lock().saved_elections = revisions;
     }
 
     pub(super) fn note_election(&self, revision: u64) {
