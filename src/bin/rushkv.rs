@@ -13,7 +13,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[allow(unsafe_code)] // jemalloc finds its settings by the name of the symbol
 #[unsafe(export_name = "_rjem_malloc_conf")]
 #[used]
-pub static ALLOCATOR_SETTINGS: &[u8; 43] = b"background_thread:true,dirty_decay_ms:1000\0";
+pub static ALLOCATOR_SETTINGS: &[u8; 68] =
+    b"background_thread:true,max_background_threads:1,dirty_decay_ms:1000\0";
 
 fn main() -> std::process::ExitCode {
     rushkv::daemon::run()
