@@ -79,23 +79,18 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
     }
     let cluster_id = session.client.cluster_id().await?;
     let progress_file = size.map(|_| ProgressFile::new(&args.file, cluster_id));
+    let saved = progress_file.as_ref().filter(|_| args.resume).map(ProgressFile::load).transpose()?;
+    let start = saved.flatten().unwrap_or_default();
     // A pipe can be read only once.
     if metadata.is_file() {
         let offset = file.stream_position().map_err(opening)?;
-        check(session, file.try_clone().map_err(opening)?, &args.file)?;
+        check(session, file.try_clone().map_err(opening)?, &args.file, start)?;
         file.seek(SeekFrom::Start(offset)).map_err(opening)?;
     }
-    let mut start = Position::default();
-    if let Some(progress_file) = &progress_file
-        && args.resume
-    {
-        match progress_file.load()? {
-            Some(position) => {
-                session.printer.message(&format!("resuming after line {}", position.lines));
-                start = position;
-            }
-            None => session.printer.message("no saved progress found; importing from the beginning"),
-        }
+    match saved {
+        Some(Some(position)) => session.printer.message(&format!("resuming after line {}", position.lines)),
+        Some(None) => session.printer.message("no saved progress found; importing from the beginning"),
+        None => {}
     }
     let bar = session.printer.bar(size, "{bytes}/{total_bytes}", "{bytes}");
     let started = Instant::now();
@@ -199,7 +194,7 @@ fn convert_from_etcd(session: &mut Session, input: File, args: &Import) -> Resul
 }
 
 fn dry_run(session: &mut Session, input: File, name: &Path) -> Outcome {
-    let count = check(session, input, name)?;
+    let count = check(session, input, name, Position::default())?;
     session.printer.message(&format!("{count} keys are valid; nothing was written"));
     if session.printer.format() == Format::Json {
         session.printer.json(&json!({ "key_count": count }))?;
@@ -207,12 +202,20 @@ fn dry_run(session: &mut Session, input: File, name: &Path) -> Outcome {
     Ok(0)
 }
 
-/// Reads the whole input as an import would, and returns the number of records.
-fn check(session: &mut Session, input: File, name: &Path) -> Result<u64, Fault> {
+/// Reads the whole input as an import would, and returns the number of records. The lines up to `written` must be unchanged.
+fn check(session: &mut Session, input: File, name: &Path, written: Position) -> Result<u64, Fault> {
     session.printer.progress("checking the input");
     let mut lines = Lines::new(input, name);
-    let counted = std::iter::from_fn(|| lines.next_record().transpose())
-        .try_fold(0, |count: u64, record| record.map(|_| count + 1));
+    let mut is_unchanged = written == Position::default();
+    let mut records = std::iter::from_fn(|| {
+        let record = lines.next_record().transpose();
+        is_unchanged |= lines.end == written;
+        record
+    });
+    let counted = records.try_fold(0, |count: u64, record| record.map(|_| count + 1));
+    let changed =
+        format!("{}: the input has changed; import from the beginning, without --resume", name.display());
+    let counted = counted.and_then(|count| is_unchanged.then_some(count).ok_or(Fault::Usage(changed)));
     session.printer.progress("");
     counted.map_err(|fault| match fault {
         Fault::Usage(problem) => Fault::Usage(format!("{problem}; nothing was written")),
@@ -260,7 +263,8 @@ impl Lines {
                     .map(|()| None)
                     .map_err(|why| Fault::Usage(format!("{}: {why}", self.file.display())));
             }
-            self.end = Position { offset: self.end.offset + len, lines: self.end.lines + 1 };
+            let crc32c = crc32c::crc32c_append(self.end.crc32c, &self.line);
+            self.end = Position { offset: self.end.offset + len, lines: self.end.lines + 1, crc32c };
             if self.end.lines == 1 && etcd::is_start_of_response(&self.line) {
                 return Err(self.invalid("this looks like the output of etcdctl; add --format etcd"));
             }

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,10 +15,9 @@ use crate::files;
 use crate::terminal::Fault;
 
 /// Format version of the progress file.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 
-/// Maximum size of each of the two samples that are hashed to detect changes to the input: one at its start, and one
-/// just before the saved position.
+/// Maximum size of the start of the input that is hashed to detect another file quickly.
 const SAMPLE_BYTES: u64 = 64 * 1024;
 
 /// A position between two lines of the input.
@@ -28,6 +27,9 @@ pub(super) struct Position {
     pub(super) offset: u64,
     /// Number of lines before the position.
     pub(in crate::cli) lines: u64,
+    /// Checksum of these lines.
+    #[serde(default)]
+    pub(super) crc32c: u32,
 }
 
 /// Tracks which lines have been written.
@@ -86,8 +88,6 @@ struct Progress {
     size: u64,
     /// Hash of the start of the input.
     head_xxh3: u64,
-    /// Hash of the bytes before the position.
-    tail_xxh3: u64,
     #[serde(flatten)]
     position: Position,
 }
@@ -113,13 +113,9 @@ impl ProgressFile {
     fn progress_at(&self, position: Position) -> io::Result<Progress> {
         let mut file = File::open(&self.input)?;
         let size = file.metadata()?.len();
-        let head_xxh3 = sample(&mut file, 0, size.min(SAMPLE_BYTES))?;
-        // The offset counts decoded bytes, which can be more than the file has.
-        let end = position.offset.min(size);
-        let tail = end.min(SAMPLE_BYTES);
-        let tail_xxh3 = sample(&mut file, end - tail, tail)?;
+        let head_xxh3 = sample(&mut file, size.min(SAMPLE_BYTES))?;
         let cluster_id = self.cluster_id.clone();
-        Ok(Progress { format: FORMAT, cluster_id, size, head_xxh3, tail_xxh3, position })
+        Ok(Progress { format: FORMAT, cluster_id, size, head_xxh3, position })
     }
 
     /// Saves `position`. All lines before it must have been written.
@@ -178,8 +174,7 @@ impl ProgressFile {
     }
 }
 
-fn sample(file: &mut File, offset: u64, len: u64) -> io::Result<u64> {
-    file.seek(SeekFrom::Start(offset))?;
+fn sample(file: &mut File, len: u64) -> io::Result<u64> {
     let mut bytes = vec![0; len as usize];
     file.read_exact(&mut bytes)?;
     Ok(xxh3_64(&bytes))
@@ -190,7 +185,7 @@ mod tests {
     use super::*;
 
     fn at(lines: u64) -> Position {
-        Position { offset: lines * 10, lines }
+        Position { offset: lines * 10, lines, crc32c: 0 }
     }
 
     #[test]
