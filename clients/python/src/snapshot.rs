@@ -10,33 +10,22 @@ use rushkv_client::{self as kv, ScanOptions};
 use crate::call::Call;
 use crate::feed::Feed;
 use crate::operations::Range;
-use crate::process::{Local, check_descriptors, runtime};
+use crate::process::{Local, check_descriptors};
 use crate::values;
 
 #[pyclass(frozen)]
 pub struct Snapshot {
-    owner: Local<Owner>,
+    native: Local<kv::Snapshot>,
     timeout: Duration,
-}
-
-/// Drops its snapshot within the runtime, which then closes it. Until then, it is always set.
-struct Owner(Option<kv::Snapshot>);
-
-impl Drop for Owner {
-    fn drop(&mut self) {
-        let runtime = runtime();
-        let _entered = runtime.as_ref().map(|runtime| runtime.enter());
-        self.0.take();
-    }
 }
 
 impl Snapshot {
     pub fn new(snapshot: kv::Snapshot, timeout: Duration) -> Snapshot {
-        Snapshot { owner: Local::new(Owner(Some(snapshot))), timeout }
+        Snapshot { native: Local::new(snapshot), timeout }
     }
 
     fn native(&self) -> PyResult<kv::Snapshot> {
-        Ok(self.owner.get()?.0.clone().expect("only the drop takes the snapshot"))
+        Ok(self.native.get()?.clone())
     }
 }
 
@@ -66,7 +55,7 @@ impl Snapshot {
     /// A forked child leaves the snapshot to its parent.
     fn close(&self) -> PyResult<Call> {
         check_descriptors();
-        let snapshot = self.owner.own().and_then(|owner| owner.0.clone());
+        let snapshot = self.native.own().cloned();
         Call::detached(self.timeout, async move {
             if let Some(snapshot) = snapshot {
                 // The caller could do nothing about a failure, and the snapshot also ends by itself.

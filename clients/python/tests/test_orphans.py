@@ -94,3 +94,11 @@ def test_a_green_thread_keeps_its_lock_to_its_end(shared: SecuredCluster, key: s
     """
     done = run([sys.executable, "-c", code], env={"RUSHKV_URL": shared.url}, timeout=2 * WAIT_MAX)
     assert done.stdout == "[True] True\n" and f"{key}main" not in done.stderr
+
+
+def test_a_snapshot_ends_with_the_scan_that_has_outlived_it(kv: rushkv.Client, key: str) -> None:
+    prefix = f"{{{key}}}/"
+    kv.put(f"{prefix}a", "1")
+    # A node has room for 256.
+    for _ in range(300):
+        assert len(list(kv.snapshot(prefix).scan(prefix))) == 1

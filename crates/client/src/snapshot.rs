@@ -116,6 +116,8 @@ struct Handle {
     id: String,
     closes_when_dropped: AtomicBool,
     renewals: OnceLock<AbortHandle>,
+    /// Closes the snapshot if it is dropped on a thread outside of any runtime.
+    runtime: Option<tokio::runtime::Handle>,
 }
 
 impl Handle {
@@ -139,6 +141,7 @@ impl Snapshot {
             id,
             closes_when_dropped: closes_when_dropped.into(),
             renewals: OnceLock::new(),
+            runtime: tokio::runtime::Handle::try_current().ok(),
         }))
     }
 
@@ -202,7 +205,7 @@ impl Drop for Handle {
     fn drop(&mut self) {
         self.stop_renewals();
         if *self.closes_when_dropped.get_mut()
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+            && let Some(runtime) = tokio::runtime::Handle::try_current().ok().or(self.runtime.take())
         {
             let client = self.client.clone();
             let id = std::mem::take(&mut self.id);

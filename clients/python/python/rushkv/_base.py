@@ -527,6 +527,10 @@ class BaseSnapshot:
     def __init__(self, client: BaseClient, native: _native.Snapshot) -> None:
         self._client, self._native = client, native
 
+    def _close_in_background(self) -> None:
+        """Waiting for a node that hangs would take a second timeout. The call goes on without being started."""
+        self._native.close()
+
     def _get_many(self, keys: Iterable[Key]) -> _native.Call[list[bytes | None]]:
         return self._native.get_many(_key_list(keys))
 

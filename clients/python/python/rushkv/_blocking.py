@@ -281,8 +281,11 @@ class Client(BaseClient):
         deadline = time.monotonic() + self._timeout
         while True:
             try:
-                with self.snapshot(*prefixes, keys=keys, start=start, end=end) as snapshot:
+                snapshot = self.snapshot(*prefixes, keys=keys, start=start, end=end)
+                try:
                     return finished(function(snapshot))
+                finally:
+                    snapshot._close_in_background()
             except SnapshotExpired:
                 if time.monotonic() >= deadline:
                     raise

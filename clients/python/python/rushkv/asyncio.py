@@ -289,8 +289,11 @@ class Client(BaseClient):
         deadline = time.monotonic() + self._timeout
         while True:
             try:
-                async with await self.snapshot(*prefixes, keys=keys, start=start, end=end) as snapshot:
+                snapshot = await self.snapshot(*prefixes, keys=keys, start=start, end=end)
+                try:
                     return cast(_T, await awaitable(function(snapshot)))
+                finally:
+                    snapshot._close_in_background()
             except SnapshotExpired:
                 if time.monotonic() >= deadline:
                     raise
