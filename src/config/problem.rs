@@ -44,7 +44,7 @@ pub struct Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: ", self.origin)?;
+        write!(f, "{}: ", rushkv_protocol::shell::printable(&self.origin.to_string()))?;
         if let Some((key, value)) = &self.setting {
             match value.is_empty() {
                 true => write!(f, "{key}: ")?,

@@ -422,6 +422,9 @@ fn normalise(text: &str) -> Result<String> {
     }
     let host = rushkv_protocol::address::bare(trimmed)
         .map_err(|_| malformed(text, "use host:port, or a URL that starts with rushkv://"))?;
+    if host.contains([';', ' ']) {
+        return Err(malformed(text, "separate addresses with commas"));
+    }
     let host = match host.strip_prefix(':') {
         // Accept `:8080`, which is a common notation for listen addresses. However, `::1` is an IPv6 address without
         // brackets.

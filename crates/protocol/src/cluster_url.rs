@@ -57,6 +57,9 @@ impl FromStr for ClusterUrl {
     type Err = Invalid;
 
     fn from_str(text: &str) -> Result<ClusterUrl, Invalid> {
+        if text.trim().starts_with(['"', '\'']) {
+            return Err(Invalid("starts with a quote that no shell has removed"));
+        }
         let rest = text.trim().strip_prefix(SCHEME).ok_or(Invalid("does not start with rushkv://"))?;
         let (authority, query) = rest.split_once('?').unwrap_or((rest, ""));
         let authority = authority.strip_suffix('/').unwrap_or(authority);

@@ -9,34 +9,44 @@
 /// Returns what is wrong or ambiguous, and the fix.
 pub fn parse(text: &[u8]) -> Result<&[u8], String> {
     let no_star = "the keys don't end with \"*\"; use a prefix, such as app/*";
-    let prefix = text.trim_ascii().strip_suffix(b"*").ok_or(no_star)?;
-    if let [b'"', exact @ .., b'"'] = prefix {
-        return Ok(exact);
+    match text.trim_ascii_end().strip_suffix(b"*").ok_or(no_star)? {
+        [b'"', exact @ .., b'"'] if mistake(exact).is_some() => Ok(exact),
+        prefix => match mistake(prefix) {
+            Some(why) => Err(format!("{why}; if keys really start like this, write \"PREFIX\"*")),
+            None => Ok(prefix),
+        },
     }
-    let has = |part: &[u8]| prefix.windows(part.len()).any(|window| window == part);
-    let starts_with_action =
-        ["read ", "read,", "write ", "write,"].iter().any(|word| prefix.starts_with(word.as_bytes()));
-    let mistake = match prefix {
-        _ if has(b"*") => {
-            "a \"*\" can only stand at the end, for all keys with the prefix; give each prefix separately"
-        }
-        _ if has(b"/ ") || has(b"/,") => {
-            "this looks like two prefixes, or has a blank too many; give each prefix separately"
-        }
-        [.., last] if last.is_ascii_whitespace() => "there is a blank before the \"*\"; remove it",
-        [b'"' | b'\'' | b',', ..] => "the prefix starts with a quote or a comma; remove it",
-        _ if starts_with_action => {
-            "the prefix starts with an action; join actions with a comma: read,write app/*"
-        }
-        _ => return Ok(prefix),
-    };
-    Err(format!("{mistake}; if keys really start like this, write \"PREFIX\"*"))
 }
 
 /// Returns the pattern that [`parse`] reads as this prefix.
 pub fn show(prefix: &[u8]) -> Vec<u8> {
-    let plain = [prefix, b"*"].concat();
-    if parse(&plain) == Ok(prefix) { plain } else { [b"\"", prefix, b"\"*"].concat() }
+    if mistake(prefix).is_some() { [b"\"", prefix, b"\"*"].concat() } else { [prefix, b"*"].concat() }
+}
+
+/// Nothing is corrected: a file of users that an earlier release has applied would then grant more than it did.
+fn mistake(prefix: &[u8]) -> Option<&'static str> {
+    let text = String::from_utf8_lossy(prefix);
+    let is_blank = |letter: char| letter.is_whitespace() || ['\u{200b}', '\u{feff}'].contains(&letter);
+    Some(match &*text {
+        text if text.contains('*') => {
+            "a \"*\" can only stand at the end, for all keys with the prefix; give each prefix separately"
+        }
+        text if text.starts_with(is_blank) => "there is a blank too many before the prefix; remove it",
+        text if text.ends_with(is_blank) => "there is a blank before the \"*\"; remove it",
+        text if text.contains("/ ") || text.contains("/,") => {
+            "this looks like two prefixes, or has a blank too many; give each prefix separately"
+        }
+        text if text.starts_with(['"', '\'', '“', '”', '‘', '’', ',']) => {
+            "the prefix starts with a quote or a comma; remove it"
+        }
+        text if text == "." || text.ends_with("/.") => {
+            "a prefix is no regular expression; remove the \".\" before the \"*\""
+        }
+        text if ["read ", "read,", "write ", "write,"].iter().any(|word| text.starts_with(word)) => {
+            "the prefix starts with an action; join actions with a comma: read,write app/*"
+        }
+        _ => return None,
+    })
 }
 
 #[cfg(test)]
@@ -45,12 +55,26 @@ mod tests {
 
     #[test]
     fn mistakes_are_refused() {
-        for (text, prefix) in [("*", ""), (" app/* \r", "app/"), ("my app/*", "my app/"), ("\" a*\"*", " a*")]
+        for (text, prefix) in [("*", ""), ("app/* \r", "app/"), ("my app/*", "my app/"), ("\" a*\"*", " a*")]
         {
             assert_eq!(parse(text.as_bytes()), Ok(prefix.as_bytes()), "{text}");
         }
-        for text in ["app/", "app/**", "a/*/b/*", "a/* b/*", "a/,b/*", "a/ b/*", "app *", "'a'*", "write a/*"]
-        {
+        for text in [
+            "app/",
+            "app/**",
+            "a/*/b/*",
+            "a/* b/*",
+            "a/,b/*",
+            "a/ b/*",
+            "app *",
+            "'a'*",
+            "“a”*",
+            "\"a\"*",
+            " a*",
+            "a/\u{a0}*",
+            "a/.*",
+            "write a/*",
+        ] {
             parse(text.as_bytes()).unwrap_err();
         }
     }

@@ -41,6 +41,9 @@ in an order of its own, so each starts with this.
 {{- end }}
 {{- range $prefix, $_ := $values.quotas }}
   {{- include "rushkv.clean" (list "word" $values.quotas $prefix $prefix) }}
+  {{- if not (regexMatch `\pL$|^[1-9]\d{5,}$` (get $values.quotas $prefix | toString)) }}
+    {{- fail (printf "the quota of %q has no unit; use a size such as 10GiB" $prefix) }}
+  {{- end }}
 {{- end }}
 {{- range $name, $_ := $values.env }}
   {{- include "rushkv.clean" (list "setting" $values.env $name $name) }}
@@ -63,8 +66,8 @@ in an order of its own, so each starts with this.
   {{- if eq $form "word" }}
     {{- $value = $text }}
   {{- else if eq $form "switch" }}
-    {{- $value = has (lower $text) (list "true" "on" "yes" "1") }}
-    {{- if not (or $value (has (lower $text) (list "false" "off" "no" "0"))) }}
+    {{- $value = has (lower $text) (list "true" "t" "on" "yes" "1") }}
+    {{- if not (or $value (has (lower $text) (list "false" "f" "off" "no" "0"))) }}
       {{- fail (printf "%s is %q; use true or false" (last .) $text) }}
     {{- end }}
   {{- else if eq $form "count" }}
@@ -78,6 +81,13 @@ in an order of its own, so each starts with this.
     {{- if regexMatch `(?i)^[\d.]+ *([kmgtp](i|ib|b)|b|bytes)$` $text }}
       {{- $unit := regexFind `\pL+` $text | upper | trimSuffix "BYTES" | trimSuffix "B" | replace "I" "i" }}
       {{- $value = print (regexFind `[\d.]+` $text) (ternary "k" $unit (eq $unit "K")) }}
+    {{- else if regexMatch `^[\d.]+ *[Kmgtp]$` $text }}
+      {{- /* Kubernetes would read m as thousandths of a byte, and refuses the others. */}}
+      {{- $value = print (regexFind `[\d.]+` $text) (regexFind `\pL` $text | upper) "i" }}
+    {{- else if regexMatch `^[\d.]+( *[kMGTPE]|Ei|[eE]\+?\d+)?$` $text }}
+      {{- $value = nospace $text }}
+    {{- else }}
+      {{- fail (printf "%s is %q; use a size such as 10Gi" (last .) $text) }}
     {{- end }}
   {{- else if eq $form "list" }}
     {{- $items := list }}

@@ -74,6 +74,7 @@ def test_switches_are_read_as_in_the_vectors_for_all_programs(chart: Chart) -> N
         ("env: {RUSHKV__MEMORY: 536870912}", 'env: {RUSHKV__MEMORY: "536870912"}'),
         ("env: {RUSHKV__CLUSTER__REPLACE_AFTER: off}", 'env: {RUSHKV__CLUSTER__REPLACE_AFTER: "off"}'),
         ("quotas: {a/*: 1000000}", 'quotas: {a/*: "1000000"}'),
+        ("storage: {size: 500m}", "storage: {size: 500Mi}"),
         ('image: {tag: "v2\\r\\n", pullSecrets: "a, b,"}', "image: {tag: v2, pullSecrets: [a, b]}"),
         ('{secrets: {cluster: " "}, clusterDomain: "k8s "}', "clusterDomain: k8s"),
         (
@@ -110,6 +111,8 @@ def test_a_file_from_windows(chart: Chart, save: Callable[[str], bytes]) -> None
         ("podAnnotations: {port: 9180}", "want string"),
         ("extraEnv: [{name: PORT, value: 1}]", "want string"),
         ("backup: {keep: 7}", "want string"),
+        ("quotas: {a/*: 500}", "has no unit"),
+        ('storage: {size: "1,5Gi"}', "use a size"),
         ('backup: {url: "/backup/a\\r"}', "control characters"),
         ("podDisruptionBudget:", "podDisruptionBudget is empty"),
     ],

@@ -114,7 +114,7 @@ def test_a_path_with_stray_characters_creates_nothing(
 
 
 def test_printed_rules_and_quotas_can_be_typed_back(cluster: SecuredCluster) -> None:
-    cluster.add_user("odd", 'read " a*b"*', "Read, write  dom\\user/* \r")
+    cluster.add_user("odd", 'read " a*b"*', "Read, write dom\\user/* \r")
     rules = ['read " a*b"*', "read,write dom\\user/*"]
     assert "; ".join(rules) in cluster.ctl("-o", "table", "user", "list").stdout
     assert "only stand at the end" in cluster.ctl("user", "allow", "odd", "read a/*/b/*", ok=(2,)).stderr

@@ -46,6 +46,8 @@ def path(name: str, given: str) -> str:
         raise ValueError(f"{name} starts or ends with {ends[0]!r}; remove it from the path")
     if controls := [character for character in given if unicodedata.category(character) == "Cc"]:
         raise ValueError(f"{name} contains the control character {controls[0]!r}; remove it from the path")
+    if given.startswith(("~", "$")):
+        raise ValueError(f"{name} starts with {given[0]!r}, which only a shell expands; write out the whole path")
     return given
 
 

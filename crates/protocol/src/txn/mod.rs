@@ -190,7 +190,7 @@ impl Txn {
                 Access::Scan(keys) => {
                     return invalid(format!(
                         "{keys} can contain keys with any tag; in a transaction, a range must contain a whole tag, as in \
-                         {{jobs}}/ready/"
+                         app/{{jobs}}/ready/"
                     ));
                 }
             }

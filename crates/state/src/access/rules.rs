@@ -95,8 +95,10 @@ impl Rule {
             let length = rest.iter().position(|byte| *byte == b',' || byte.is_ascii_whitespace());
             let (name, after) = rest.split_at(length.unwrap_or(rest.len()));
             exact.extend(name.to_ascii_lowercase());
-            rest = after.trim_ascii_start();
-            let Some(next) = rest.strip_prefix(b",") else { break };
+            let Some(next) = after.trim_ascii_start().strip_prefix(b",") else {
+                rest = after.get(1..).unwrap_or_default();
+                break;
+            };
             exact.push(b',');
             rest = next.trim_ascii_start();
         }
@@ -254,10 +256,17 @@ mod tests {
 
     #[test]
     fn a_typed_rule_has_its_plain_meaning_or_is_refused() {
-        for typed in ["read, write app/*", " Write,read  app/* \r", "read , write\t\"app/\"*"] {
+        for typed in ["read, write app/*", " Write,read app/* \r", "read , write\tapp/*"] {
             assert_eq!(Rule::parse_typed(typed.as_bytes()), Rule::parse(b"read,write app/*"), "{typed}");
         }
-        for typed in ["read write app/*", "read app/*, write app/*", "read app/**", "read,", "monitor a/*"] {
+        for typed in [
+            "read write app/*",
+            "read  app/*",
+            "read app/*, write app/*",
+            "read app/**",
+            "read,",
+            "monitor a/*",
+        ] {
             Rule::parse_typed(typed.as_bytes()).unwrap_err();
         }
     }

@@ -57,6 +57,9 @@ pub(super) fn prefix(text: &str) -> Result<String, String> {
         text if text.ends_with('*') => text.to_string(),
         text => format!("{text}*"),
     };
+    if text.matches('*').count() > 1 {
+        return Err("a \"*\" can only stand at the end; give each prefix a quota of its own".into());
+    }
     Ok(String::from_utf8_lossy(pattern::parse(text.as_bytes())?).into())
 }
 
@@ -64,9 +67,10 @@ fn pattern_of(prefix: &str) -> String {
     String::from_utf8_lossy(&pattern::show(prefix.as_bytes())).into()
 }
 
-/// Needs a unit, because a forgotten one, or 0 for "unlimited", would stop all writes of a team.
+/// A small number needs a unit, because a forgotten one, or 0 for "unlimited", would stop all writes of a team.
 pub(super) fn limit(text: &str) -> Result<u64, String> {
-    let bytes = units::size(text).ok().filter(|_| text.trim_end().ends_with(char::is_alphabetic));
+    let has_unit = text.trim_end().ends_with(char::is_alphabetic);
+    let bytes = units::size(text).ok().filter(|bytes| has_unit || *bytes >= 100_000);
     bytes.ok_or_else(|| "use a size with a unit, such as 500MiB or 10GB".into())
 }
 

@@ -188,8 +188,11 @@ async fn list(client: &Client, printer: &mut Printer) -> Outcome {
         column("EXPIRES", "expires_at"),
     ];
     let row = |user: &v1::User, [token, created, expires]: [Cell; 3]| {
-        let rules =
-            if user.rules.is_empty() { Cell::Missing } else { Cell::Typed(rule_texts(user).join("; ")) };
+        let rules = if user.rules.is_empty() {
+            Cell::Missing
+        } else {
+            Cell::Typed(Vec::from_iter(user.rules.iter().map(|rule| shown(rule))).join("; "))
+        };
         vec![Cell::name(&user.name), rules, token, created, expires]
     };
     let mut rows = Vec::new();
@@ -215,6 +218,14 @@ fn user_json(user: &v1::User) -> serde_json::Value {
     };
     let tokens: Vec<_> = user.tokens.iter().map(token).collect();
     json!({ "user": user.name, "rules": rule_texts(user), "tokens": tokens })
+}
+
+/// Returns a rule as it is typed. One that is not plain text gets the quotes of a shell.
+fn shown(rule: &[u8]) -> String {
+    match str::from_utf8(rule) {
+        Ok(text) if !text.contains(char::is_control) => text.into(),
+        _ => shell::word(rule).unwrap_or_else(|| text::escape(rule)),
+    }
 }
 
 fn rule_texts(user: &v1::User) -> Vec<String> {

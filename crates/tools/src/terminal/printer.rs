@@ -248,7 +248,9 @@ impl Printer {
         let text = if color { text.ansi().to_string() } else { text.to_string() };
         if is_error {
             // Arguments from a script with Windows line ends would otherwise overwrite the message.
-            self.styled_message(&text.trim_end().replace('\r', "\\r"));
+            self.styled_message(
+                &Vec::from_iter(text.trim_end().split('\x1b').map(printable_lines)).join("\x1b"),
+            );
             return Ok(());
         }
         self.data(text.as_bytes())?;

@@ -53,6 +53,11 @@ pub(in crate::cli) fn decode(line: &[u8]) -> Result<Line, String> {
     if line.contains(&0) || str::from_utf8(line).is_err() {
         return Err(format!("the line is {}", rushkv_protocol::input::NOT_TEXT));
     }
+    if line.starts_with("\u{feff}".as_bytes()) {
+        return Err(
+            "the line starts with a byte order mark, as if files were joined; import each of them".into()
+        );
+    }
     // serde would take the items of an array for the fields.
     if line.trim_ascii_start().starts_with(b"[") {
         return Err(r#"the line is an array; expected a line such as {"key":"k","value":"v"}"#.into());
