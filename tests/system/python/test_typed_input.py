@@ -139,3 +139,15 @@ def test_a_pasted_hint_allows_only_its_key(cluster: SecuredCluster, key: str) ->
         run(["bash", "-c", hint[1]], env={"RUSHKV_SERVER": cluster.nodes[0].socket, "PATH": path})
         assert write(key).returncode == 0
     assert write("payroll/1").returncode == 2
+
+
+def test_a_resumed_import_notices_a_changed_line(tmp_path: pathlib.Path) -> None:
+    lines = "".join(json.dumps({"key": f"app/{number:04}", "value": "x" * 50}) + "\n" for number in range(2000))
+    lines += '{"key":"other","value":""}\n'
+    file = save(tmp_path / "records", lines.encode("utf-16"))
+    with SecuredCluster(1, "cluster.partitions=1", rules=["write app/*"]) as own:
+        cli("import", file, "--in-flight=1", "--batch-keys=100", env={"RUSHKV_URL": own.url}, ok=(2,))
+        save(file, lines.replace("app/1500", "app/new!").encode("utf-16"))
+        assert "the input has changed" in own.cli("import", file, "--resume", ok=(2,)).stderr
+        save(file, lines.encode("utf-16"))
+        assert "resuming after line 2000" in own.cli("import", file, "--resume").stderr

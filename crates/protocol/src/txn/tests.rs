@@ -131,7 +131,7 @@ fn a_range_needs_a_whole_tag_in_both_branches() {
         assert_eq!(with(op), Ok(()));
     }
     for op in [scan("t"), scan("{t"), scan("")] {
-        assert!(with(op).unwrap_err().message.contains(", as in {"));
+        assert!(with(op).unwrap_err().message.contains(", as in app/{"));
     }
     Txn::default().check().unwrap_err();
 }

@@ -263,8 +263,7 @@ impl Lines {
                     .map(|()| None)
                     .map_err(|why| Fault::Usage(format!("{}: {why}", self.file.display())));
             }
-            let crc32c = crc32c::crc32c_append(self.end.crc32c, &self.line);
-            self.end = Position { offset: self.end.offset + len, lines: self.end.lines + 1, crc32c };
+            self.end = self.end.after(&self.line);
             if self.end.lines == 1 && etcd::is_start_of_response(&self.line) {
                 return Err(self.invalid("this looks like the output of etcdctl; add --format etcd"));
             }

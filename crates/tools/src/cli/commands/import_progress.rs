@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::files;
 use crate::terminal::Fault;
@@ -27,9 +27,17 @@ pub(super) struct Position {
     pub(super) offset: u64,
     /// Number of lines before the position.
     pub(in crate::cli) lines: u64,
-    /// Checksum of these lines.
+    /// Hash of these lines.
     #[serde(default)]
-    pub(super) crc32c: u32,
+    lines_xxh3: u64,
+}
+
+impl Position {
+    /// Returns the position after the next line.
+    pub(super) fn after(self, line: &[u8]) -> Position {
+        let lines_xxh3 = xxh3_64_with_seed(line, self.lines_xxh3);
+        Position { offset: self.offset + line.len() as u64, lines: self.lines + 1, lines_xxh3 }
+    }
 }
 
 /// Tracks which lines have been written.
@@ -185,7 +193,7 @@ mod tests {
     use super::*;
 
     fn at(lines: u64) -> Position {
-        Position { offset: lines * 10, lines, crc32c: 0 }
+        Position { offset: lines * 10, lines, lines_xxh3: 0 }
     }
 
     #[test]
