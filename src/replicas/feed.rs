@@ -33,7 +33,9 @@ impl Replicas {
     pub(crate) async fn feed_local(&self, request: FeedRequest, call: &Call) -> Result<FeedResponse> {
         let FeedRequest { partition, span, detail, query, awaits_locks } = request;
         let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
-        if let Some(term) = self.term_to_pass(&replica) {
+        // The position of a split does not outlive its process, so it is never from before a rollback.
+        let is_split = matches!(span, Span::Hashes { .. });
+        if !is_split && let Some(term) = self.term_to_pass(&replica) {
             Box::pin(self.pass_election(&replica, term, call.deadline)).await?;
         }
         // Read this first, because a backfill can end during the read.
@@ -175,7 +177,8 @@ impl Reader<'_> {
     /// call, so that an assignment up to it is known.
     fn read(&self, bounds: &Bounds, wanted: Option<(&[Keys], u64)>, until: u64) -> Read {
         let assignments = self.replica.totals.assignments();
-        if wanted.is_some_and(|(_, after)| self.replicas.is_lost(self.replica, &assignments, after)) {
+        let is_lost = |(_, after)| self.replicas.is_lost(self.replica, &assignments, after);
+        if matches!(bounds, Bounds::Generation(_)) && wanted.is_some_and(is_lost) {
             return Read::Gap { revision: until };
         }
         let (start, next) = bounds.locate(&assignments);
