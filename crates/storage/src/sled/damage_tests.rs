@@ -370,6 +370,9 @@ mod slow {
             }
             let records = records_of(engine.as_ref());
             engine.close().unwrap();
+            // sled's threads can still shorten the file after it is closed. They keep its lock until then.
+            drop(engine);
+            std::fs::File::open(dir.path().join("db")).unwrap().lock().unwrap();
             let salvaged = salvage(dir.path());
             assert!(salvaged == (records, Vec::new()), "start {start}: {:?}", salvaged.1);
         }
