@@ -16,7 +16,7 @@ pub const TOTAL_BYTES_MIN: u64 = 128 * MIB;
 /// The total that "auto" chooses on small machines. Below it, a node saves memory at the expense of speed.
 pub const NORMAL_BYTES: u64 = 256 * MIB;
 
-/// The least limit for requests, and for responses. With it, a node accepts 12 of the largest values from one connection.
+/// The least limit for requests. With it, a node accepts 12 of the largest values from one connection.
 /// Another node may forward the calls of all its clients over a single connection.
 const REQUEST_BYTES_MIN: u64 = 64 * MIB;
 
@@ -101,6 +101,9 @@ impl Memory {
         let feed_bytes = (reduced / 16).clamp(6 * MIB, 256 * MIB);
         let cache_bytes = reduced / 4 + total.saturating_sub(1024 * MIB) / 2 - feed_bytes;
         let request_bytes = (total / 4).max(REQUEST_BYTES_MIN) as usize;
+        // A response is in memory only once, and briefly unless its client stops reading. With a quarter, a node would refuse
+        // the gets that another one forwards for a few dozen clients.
+        let response_bytes = (reduced + 16 * MIB) as usize;
         let queue_bytes = share(16, 32) as usize;
         let transport = transport::Options::default();
         Memory {
@@ -122,8 +125,8 @@ impl Memory {
                 ..transport
             },
             request_bytes_max: REQUEST_BYTES_MAX.min(request_bytes),
-            response_bytes_max: RESPONSE_BYTES_MAX.min(request_bytes),
-            stream_bytes_max: STREAM_BYTES_MAX.min((reduced + 16 * MIB) as usize / 2),
+            response_bytes_max: RESPONSE_BYTES_MAX.min(response_bytes),
+            stream_bytes_max: STREAM_BYTES_MAX.min(response_bytes / 2),
             scans_max: SCANS_MAX.min((reduced / MIB) as usize),
             work_bytes: share(4, 128) as usize,
             snapshot_bytes: (reduced / 8) as usize,
@@ -262,11 +265,13 @@ mod tests {
     #[test]
     fn a_connection_has_room_for_many_of_the_largest_values() {
         use crate::limits::VALUE_BYTES_MAX;
-        for (total, values) in [(TOTAL_BYTES_MIN, 12), (1024 * MIB, 48)] {
+        for (total, requests, responses) in
+            [(TOTAL_BYTES_MIN, 12, 15), (NORMAL_BYTES, 12, 48), (1024 * MIB, 48, 48)]
+        {
             let Memory { request_bytes_max, response_bytes_max, .. } = Memory::of(total);
             // If no other connection has requests in flight, a connection gets a fifth of the limit.
-            assert!(request_bytes_max / 5 >= values * VALUE_BYTES_MAX, "{request_bytes_max}");
-            assert!(response_bytes_max / 5 >= values * VALUE_BYTES_MAX, "{response_bytes_max}");
+            assert!(request_bytes_max / 5 >= requests * VALUE_BYTES_MAX, "{request_bytes_max}");
+            assert!(response_bytes_max / 5 >= responses * VALUE_BYTES_MAX, "{response_bytes_max}");
         }
     }
 

@@ -342,18 +342,11 @@ mod slow {
         }
         let client = async |channel: &Channel, first| {
             for key in keys.iter().cycle().skip(first).take(16) {
+                let mut request =
+                    tonic::Request::new(GetRequest { key: key.clone().into(), ..Default::default() });
                 // A deadlock lasts until the deadline, so this can be long enough for a slow machine.
-                let deadline = Instant::now() + Duration::from_secs(30);
-                let response = loop {
-                    let mut request =
-                        tonic::Request::new(GetRequest { key: key.clone().into(), ..Default::default() });
-                    request.set_timeout(deadline.saturating_duration_since(Instant::now()));
-                    match KvClient::new(channel.clone()).get(request).await {
-                        // The connection has no room for all responses at once.
-                        Err(status) if status.message().contains("bytes for unread responses") => {}
-                        response => break response.unwrap().into_inner(),
-                    }
-                };
+                request.set_timeout(Duration::from_secs(30));
+                let response = KvClient::new(channel.clone()).get(request).await.unwrap().into_inner();
                 assert!(response.record.is_some_and(|record| record.value == value));
             }
         };
