@@ -152,7 +152,8 @@ pub fn check(loaded: &LoadedConfig) -> Result<Vec<String>, String> {
     let file = secret_path(loaded);
     // Root can read every file, but the packaged service runs as another user.
     if rustix::process::geteuid().is_root() && !can_group_read(&file) {
-        let (quoted, dir) = (shell::path(&file), shell::path(file.parent().unwrap_or(Path::new("/"))));
+        let quoted = shell::path(&file);
+        let dir = shell::path(file.parent().unwrap_or(Path::new("/")));
         return Err(format!(
             "security.secret_file = {file:?}: the service can't read it; run: chgrp --reference={dir} {quoted} && \
              chmod g+r {quoted}"

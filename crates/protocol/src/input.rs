@@ -26,7 +26,8 @@ pub fn is_stdin(path: &Path) -> bool {
 pub fn check_path(path: &Path) -> Result<(), String> {
     let text = path.to_string_lossy();
     let is_stray = |letter: &char| letter.is_whitespace() || "\"'`‘’“”\u{200b}\u{feff}".contains(*letter);
-    let (first, last) = (text.chars().next(), text.chars().next_back());
+    let first = text.chars().next();
+    let last = text.chars().next_back();
     if let Some(control) = text.chars().find(|letter| letter.is_control()) {
         let cause = if control == '\r' { ", which files from Windows have at the ends of lines" } else { "" };
         Err(format!("the path contains {control:?}{cause}; remove it"))

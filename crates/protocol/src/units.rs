@@ -28,7 +28,8 @@ const TIMES: [(&[&str], u64); 8] = [
 pub fn duration(text: &str) -> Result<Duration, Invalid> {
     const HINT: &str = "use a number with ms, s, m, h or d, such as 30s or 1h30m";
     let text = text.trim();
-    let (mut rest, mut nanoseconds) = (text, 0_u128);
+    let mut rest = text;
+    let mut nanoseconds = 0_u128;
     loop {
         let (number, unit, after) = split(rest)?;
         if unit == "M" {

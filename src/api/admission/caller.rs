@@ -325,7 +325,8 @@ impl Session {
         }
         let hint = match shell::word(Rule::new(action, shortened(keys.prefix())).typed_text()) {
             Some(rule) => format!("to allow more, run: rushkvctl user allow {user} --add {rule}"),
-            None => "a shell can't pass a zero byte, so allow a prefix that ends before it".into(),
+            // The part before the zero byte can be empty, which would stand for all keys.
+            None => "a shell can't pass a zero byte; put such a rule into the file of user apply".into(),
         };
         // The usual cause is a wrong prefix in the application, which the present rules reveal.
         let message = format!("{problem}; it has {}; {hint}", describe_rules(&self.login.user.rules));

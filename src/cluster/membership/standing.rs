@@ -125,7 +125,8 @@ impl Membership {
     }
 
     fn replaced_message(&self, reporter: &str, is_removed: bool) -> String {
-        let (name, dir) = (self.view.name(), rushkv_protocol::shell::path(self.data_dir.path()));
+        let name = self.view.name();
+        let dir = rushkv_protocol::shell::path(self.data_dir.path());
         let hint = match is_removed {
             true => format!(
                 "the recovery has left this node out, and {dir} may hold the only copy of some writes, so keep it; to \

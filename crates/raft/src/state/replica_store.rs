@@ -98,8 +98,8 @@ pub struct Store {
     engine: Arc<dyn Engine>,
     files: Arc<dyn disk::Files>,
     checkpoint_path: PathBuf,
-    /// Whether the engine may have lost the effects of some entries but kept those of later ones.
     clean: bool,
+    /// Whether the engine may have lost the effects of some entries but kept those of later ones.
     replay: bool,
     committed_file: Arc<CommittedFile>,
     /// The progress of each replica at the last checkpoint before the node started. Contains only replicas that still

@@ -413,7 +413,7 @@ impl Reader {
 
     /// Reads until the end of the input or the first invalid line, or until a lane fails.
     fn read_all(&mut self) -> Result<(), Fault> {
-        let is_pipe = !self.lines.source.metadata().is_ok_and(|it| it.is_file());
+        let is_pipe = !self.lines.source.metadata().is_ok_and(|metadata| metadata.is_file());
         let mut send_at = Instant::now() + PIPE_WAIT_MAX;
         loop {
             if is_pipe && !self.lines.has_input_before(send_at) {
