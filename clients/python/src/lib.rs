@@ -42,6 +42,7 @@ mod _native {
     #[pymodule_init]
     fn init(_module: &pyo3::Bound<'_, pyo3::types::PyModule>) -> pyo3::PyResult<()> {
         crate::logs::install();
+        crate::process::halt_before_unwinding();
         Ok(())
     }
 }

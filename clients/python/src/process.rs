@@ -6,6 +6,7 @@
 //! A program that becomes a daemon closes all file descriptors, and soon opens other files under their numbers. The thread is then
 //! *abandoned*, and so is one that has panicked. The process continues like a child, in a new *generation*.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::mem::ManuallyDrop;
 use std::os::fd::OwnedFd;
@@ -35,6 +36,11 @@ static ABANDONED: AtomicU32 = AtomicU32::new(0);
 
 static CANARY: Mutex<Option<Canary>> = Mutex::new(None);
 
+thread_local! {
+    /// The generation of a background thread. Other threads have none.
+    static OWN: Cell<Option<Generation>> = const { Cell::new(None) };
+}
+
 /// The id of a process, and the number of threads that it has abandoned.
 pub type Generation = (u32, u32);
 
@@ -61,6 +67,25 @@ pub fn check_descriptors() {
     if canary.generation == generation() && inode(canary.socket) != canary.inode {
         abandon(canary.generation, "the program has closed its file descriptors");
     }
+}
+
+/// Halts the background thread for ever if it is abandoned.
+fn halt_if_abandoned() {
+    let Some(own) = OWN.get() else { return };
+    check_descriptors();
+    while generation() != own {
+        std::thread::park();
+    }
+}
+
+/// If the file descriptors are closed in the middle of a task, tokio panics when it next uses one. The thread must not unwind then:
+/// that would close the task's sockets, whose numbers may be the program's by now. The hook sees only the panics of this library.
+pub fn halt_before_unwinding() {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        halt_if_abandoned();
+        print(panic);
+    }));
 }
 
 fn abandon((_, count): Generation, cause: &str) {
@@ -127,12 +152,6 @@ pub fn runtime() -> PyResult<Handle> {
         return Ok(handle.clone());
     }
     let own = generation();
-    let halt_if_abandoned = move || {
-        check_descriptors();
-        while generation() != own {
-            std::thread::park();
-        }
-    };
     let runtime = Builder::new_current_thread()
         .enable_all()
         .on_thread_park(halt_if_abandoned)
@@ -141,6 +160,7 @@ pub fn runtime() -> PyResult<Handle> {
     let socket = File::from(OwnedFd::from(UnixDatagram::unbound()?));
     let handle = runtime.handle().clone();
     std::thread::Builder::new().name("rushkv".into()).spawn(move || {
+        OWN.set(Some(own));
         // Signals must interrupt the threads of Python, and a broken connection must not end the process with SIGPIPE. This can't
         // fail, because the set is valid.
         let _ = SigSet::all().thread_block();

@@ -11,7 +11,12 @@ Script = Callable[[str], Popen[str]]
 
 DAEMONIZE = """
 import tempfile
+def is_asleep(task):
+    with open(f"/proc/self/task/{task}/stat") as file: stat = file.read()
+    return "(rushkv)" not in stat or "(rushkv) S" in stat
 def daemonize():
+    # Nothing can stop a task that is running at this moment from writing to the files below.
+    while not all(map(is_asleep, os.listdir("/proc/self/task"))): time.sleep(0.01)
     os.closerange(3, 256)
     return [tempfile.TemporaryFile() for _ in range(30)]
 def fails(kind, call):
@@ -68,6 +73,19 @@ lock = kv.lock(key).acquire()
 threading.Timer(0.3, os.closerange, (first, 256)).start()
 """
     warnings_of(script, DAEMONIZE + code + wait)
+
+
+@pytest.mark.parametrize("attempt", range(3))
+def test_a_loss_in_the_middle_of_a_task_prints_no_panic(script: Script, attempt: int) -> None:
+    # The thread is busy with these changes, so that it usually runs a task at the moment of the loss.
+    code = """
+maps = [kv.live_map(key + "/") for _ in range(20)]
+for number in range(20): kv.put(f"{key}/{number}", "x" * 20_000)
+os.closerange(3, 256)
+time.sleep(0.3)
+assert kv.exists(key + "/0")
+"""
+    assert [line.split(";")[0] for line in warnings_of(script, code)] == ["background thread has stopped"]
 
 
 def test_a_call_ends_if_the_thread_is_stuck(script: Script) -> None:
