@@ -8,17 +8,18 @@ use rushkv_protocol::backoff::Backoff;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
+use crate::budget::disk_space::DiskSpace;
 use crate::cluster::audit::Audit;
 use crate::error::Result;
 use crate::meta::Actor;
 use crate::peer::{NodeRequest, PeerRequest};
 use crate::registry::RegistryExt as _;
-use crate::replicas::disk_space::DiskSpace;
-use crate::replicas::{ClusterView, Local, Replicas};
+use crate::replicas::{Local, Replicas};
 use crate::request::Deadline;
 use crate::router::Router;
 use crate::storage::{self, Effort, Sizes};
 use crate::supervisor::Supervisor;
+use crate::view::ClusterView;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -27,10 +27,12 @@ pub mod lineage;
 pub mod transport;
 
 // The parts of a node, and what builds them.
+pub mod problem;
 pub mod request;
 pub mod traffic;
 
 pub mod budget;
+pub mod view;
 
 pub mod replicas;
 

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::Backend;
+use crate::budget::fair_share::Pools;
 use crate::cluster::status::ClusterInfo;
 use crate::error::Result;
 use crate::meta::{Actor, TokenIndex};
 use crate::node::Node;
+use crate::problem::Problem;
 use crate::proto::v1;
-use crate::replicas::problem::{Problem, ProblemSource};
 use crate::request::Deadline;
 use crate::tls::Tls;
 use crate::types::{Epoch, PartitionId};
@@ -30,7 +31,7 @@ pub trait ControlPlane: Backend {
     fn probe(&self) -> impl Future<Output = Result<()>> + Send;
 
     /// Adds the problems of the port to the health of the cluster.
-    fn report_problems_of_port(&self, problems: Arc<dyn ProblemSource>);
+    fn report_problems_of_port(&self, problems: Arc<Pools>);
 
     /// Returns the TLS configurations of the port, or `None` if it only accepts plaintext.
     fn tls(&self) -> Option<Arc<Tls>>;
@@ -82,7 +83,7 @@ impl ControlPlane for Node {
         self.replicas.probe()
     }
 
-    fn report_problems_of_port(&self, problems: Arc<dyn ProblemSource>) {
+    fn report_problems_of_port(&self, problems: Arc<Pools>) {
         self.status.report_problems_of_port(problems);
     }
 

@@ -15,15 +15,16 @@ use tokio::sync::{Semaphore, watch};
 use super::{Backend, ControlPlane};
 use crate::access::{Rule, Rules};
 use crate::budget::Call;
+use crate::budget::fair_share::Pools;
+use crate::budget::memory::Memory;
 use crate::budget::work::WorkBudget;
 use crate::cluster::status::ClusterInfo;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{Keys, Outcome, Record, Txn, Write};
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::{self, TokenIndex, User, Users};
+use crate::problem::Problem;
 use crate::proto::v1;
-use crate::replicas::memory::Memory;
-use crate::replicas::problem::{Problem, ProblemSource};
 use crate::request::{
     Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanPage, ScanQuery, SnapshotId, WriteBatch,
 };
@@ -37,7 +38,7 @@ use crate::types::{Epoch, NodeId, PartitionId, ReplicaId};
 pub(super) struct Fake {
     pub records: Mutex<BTreeMap<Bytes, Record>>,
     pub problems: Mutex<Vec<Problem>>,
-    pub port_problems: OnceLock<Arc<dyn ProblemSource>>,
+    pub port_problems: OnceLock<Arc<Pools>>,
     /// If true, calls never return, not even after their deadline.
     pub stalled: AtomicBool,
     /// Whether the node can't reach the leader of the metadata group.
@@ -232,7 +233,7 @@ impl ControlPlane for Fake {
         Ok(())
     }
 
-    fn report_problems_of_port(&self, problems: Arc<dyn ProblemSource>) {
+    fn report_problems_of_port(&self, problems: Arc<Pools>) {
         self.port_problems.set(problems).unwrap();
     }
 

@@ -26,6 +26,7 @@ use super::{UserHash, refusal_log};
 use crate::error::{Error, Reason, Result};
 use crate::limits::{STREAM_BYTES_MAX, USERS_MAX};
 use crate::meta::ANONYMOUS;
+use crate::problem::{Problem, kinds};
 use crate::traffic::UserTraffic;
 
 /// The pause for each rejected call of a user, and the longest pause. Parsing and rejecting a call with many headers takes
@@ -98,13 +99,6 @@ impl Sizes {
             response_bytes: size,
         }
     }
-}
-
-/// A pool, or a user's share of it, that is almost used up.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Shortage {
-    pub message: String,
-    pub fix: Option<String>,
 }
 
 /// The pools of a port.
@@ -194,9 +188,9 @@ impl Pools {
         (max, (max.saturating_sub(others) * quarters).div_ceil(4))
     }
 
-    /// Returns a shortage for each user that has almost used up a share. If a whole pool is almost used up, names the
+    /// Returns a problem for each user that has almost used up a share. If a whole pool is almost used up, names the
     /// user that holds most of it.
-    pub fn shortages(&self) -> Vec<Shortage> {
+    pub fn shortages(&self) -> Vec<Problem> {
         let users = self.users.lock();
         let mut shortages = Vec::new();
         for resource in RESOURCES {
@@ -221,11 +215,11 @@ impl Pools {
                 let fix = format!(
                     "reduce the load of its clients; if they are not yours, run: rushkvctl user remove {user}"
                 );
-                Shortage { message, fix: Some(fix) }
+                Problem::new(kinds::POOL_EXHAUSTED, message).with_fix(fix)
             }));
             if is_full && largest.is_none() {
                 let message = format!("clients have used up the {max} {name}");
-                shortages.push(Shortage { message, fix: None });
+                shortages.push(Problem::new(kinds::POOL_EXHAUSTED, message));
             }
         }
         shortages
@@ -489,7 +483,7 @@ pub mod tests {
                 // A new connection of the same user gets a share, too.
                 pools.share(Some(name), None).reserve(resource, 10).unwrap();
                 let shortages = pools.shortages();
-                let [Shortage { message, .. }] = &shortages[..] else { panic!("{shortages:?}") };
+                let [Problem { message, .. }] = &shortages[..] else { panic!("{shortages:?}") };
                 assert!(message.contains(name) && message.contains(resource.name()), "{message}");
                 drop(held);
                 assert_eq!(pools.shortages(), []);

@@ -11,14 +11,18 @@
 //! | expensive work, pages of scans, and streams to another node | wait for a turn | [`work`] |
 //! | large responses from another node | wait for a turn | [`allowance`] |
 //!
+//! [`memory`] gives each pool its size, and [`disk_space`] refuses writes before the disk is full.
+//!
 //! The pools are separate, because a call that holds a part of one can wait for another. Raft's messages use none of them.
 //! A node's own requests, such as the steps that end a transaction, have their own connection and share.
 
 pub mod allowance;
 mod call;
 pub mod deadline;
+pub mod disk_space;
 pub mod fair_share;
 pub mod forward_limit;
+pub mod memory;
 pub mod refusal_log;
 pub mod work;
 

@@ -8,10 +8,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::Reason;
 use crate::meta::{Actor, Command};
-use crate::replicas::{ClusterView, Local};
+use crate::replicas::Local;
 use crate::router::Router;
 use crate::router::cluster_version::COMMIT_TIMEOUT;
 use crate::tls::Tls;
+use crate::view::ClusterView;
 
 /// Maximum number of events that wait for group 0.
 pub(crate) const EVENTS_MAX: usize = 64;

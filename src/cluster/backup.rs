@@ -10,16 +10,17 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::budget::Call;
-use crate::error::{Error, Reason, Result, excerpt};
+use crate::error::{Error, Reason, Result, excerpt, refused};
 use crate::kv::Import;
 use crate::meta::{Actor, BackupCommand, Command, Response, Restore, SplitPhase, State};
 use crate::proto::v1::PartitionState;
-use crate::replicas::clock::revision_by_clock;
-use crate::replicas::{ClusterView, Local, refused, why_closed};
+use crate::replicas::Local;
 use crate::request::Deadline;
 use crate::router::Router;
 use crate::runtime::unix_ms;
 use crate::types::PartitionId;
+use crate::view::clock::revision_by_clock;
+use crate::view::{ClusterView, why_closed};
 use rushkv_protocol::write::effect::revision_after_loss;
 
 /// A node records each start of a copy, but at most one per reader in this time. A copy starts once for each partition.

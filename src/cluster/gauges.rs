@@ -20,11 +20,12 @@ use crate::meta;
 use crate::proto::v1;
 use crate::raft::{Role, Status};
 use crate::registry::RegistryExt as _;
-use crate::replicas::identity::Identity;
-use crate::replicas::{ClusterView, Replicas};
+use crate::replicas::Replicas;
 use crate::runtime::unix_ms;
 use crate::storage::Sizes;
 use crate::types::{LogKey, ReplicaId};
+use crate::view::ClusterView;
+use crate::view::identity::Identity;
 
 /// A replica that has not responded for longer than this counts as silent. This is the duration of about ten
 /// heartbeats. `rushkvctl` and the detection of live leaders use the same limit.

@@ -10,6 +10,7 @@ pub mod changes;
 pub mod gauges;
 pub mod healing;
 pub mod impairment;
+pub mod lost_state;
 pub mod membership;
 pub mod moves;
 pub mod options;

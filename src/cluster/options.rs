@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rushkv_protocol::address::{HostPort, canonical};
 
+use crate::budget::memory::Memory;
 use crate::meta::Settings;
+use crate::problem::{Problem, kinds};
 use crate::proto::v1;
-use crate::replicas::memory::Memory;
-use crate::replicas::problem::{Problem, kinds};
 use crate::storage;
 use crate::tls::{Tls, Transition};
 

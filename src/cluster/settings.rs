@@ -11,9 +11,10 @@ use tokio::time::Instant;
 use crate::cluster::options::BootstrapOptions;
 use crate::meta::{Command, Setting, State};
 use crate::proto::v1;
-use crate::replicas::{ClusterView, Local};
+use crate::replicas::Local;
 use crate::router::Router;
 use crate::router::cluster_version::COMMIT_TIMEOUT;
+use crate::view::ClusterView;
 
 /// The settings of the cluster, and this node's configured values.
 #[derive(Debug)]

@@ -314,7 +314,7 @@ impl Sources {
             env: std::env::vars_os().collect(),
             flags,
             host_name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
-            memory_limit: crate::replicas::memory::limit(),
+            memory_limit: crate::budget::memory::limit(),
         }
     }
 }

@@ -6,9 +6,9 @@ use super::keys::{self, Config, Kind};
 use super::layers::{Entry, Layers};
 use super::problem::{Origin, Problem};
 use super::value::{self, RawValue, Value, accept};
+use crate::budget::memory::Memory;
 use crate::cluster::options::{BootstrapOptions, Options, Security};
 use crate::meta::{Setting, Settings};
-use crate::replicas::memory::Memory;
 
 /// Recommended minimum for the disk reserve, in bytes. Writes can't use up this much space between two checks of the
 /// free space.

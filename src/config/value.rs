@@ -8,8 +8,8 @@ use rushkv_protocol::{input, units};
 
 use super::keys::Kind;
 use super::problem::suggest;
+use crate::budget::memory::{Amount, TOTAL_BYTES_MIN};
 use crate::limits::NAME_BYTES_MAX;
-use crate::replicas::memory::{Amount, TOTAL_BYTES_MIN};
 use crate::storage;
 use crate::tls::Transition;
 pub use rushkv_protocol::units::show_size as show_bytes;

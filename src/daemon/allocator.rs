@@ -3,7 +3,7 @@
 use std::io;
 
 use super::process;
-use crate::replicas::memory::NORMAL_BYTES;
+use crate::budget::memory::NORMAL_BYTES;
 
 /// jemalloc reads additional settings from this environment variable, but only when the program starts.
 const VARIABLE: &str = "_RJEM_MALLOC_CONF";

@@ -21,7 +21,7 @@ use super::hang_detector::{self, Heartbeat};
 use super::process::{Request, Requests};
 use super::systemd::{Notifier, State, feed_watchdog};
 use crate::error::Result;
-use crate::replicas::problem::Problem;
+use crate::problem::Problem;
 use crate::request::Deadline;
 use crate::storage;
 use crate::supervisor::Failure;

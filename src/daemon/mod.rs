@@ -34,10 +34,10 @@ use std::time::Duration;
 use tracing::{Level, error, info, warn};
 
 use crate::api::server::grpc;
+use crate::budget::memory::Memory;
 use crate::cluster::options::{Options, Security};
 use crate::config::{self, Config, LoadedConfig, Problem, Sources};
 use crate::node::{Node, recorded_name};
-use crate::replicas::memory::Memory;
 use crate::supervisor::Failure;
 use crate::{dev_build, disk, error, limits, metrics};
 use admin_socket::AdminSocket;

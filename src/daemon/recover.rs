@@ -11,8 +11,8 @@ use tracing::Level;
 
 use super::args::Recover;
 use super::{EXIT_FAILED, exit_code, logging, runtime};
+use crate::budget::memory::Memory;
 use crate::cluster::recovery::{Plan, apply, inspect, plan};
-use crate::replicas::memory::Memory;
 
 pub const HELP: &str = "\
 Use this only if the disks are permanently lost, or were reset to older copies. If enough nodes can

@@ -12,9 +12,9 @@ use tracing::Level;
 
 use super::args::Salvage;
 use super::{EXIT_FAILED, logging, runtime};
+use crate::budget::memory::Memory;
 use crate::cluster::recovery::salvage::{Error, Options, Output, Report, salvage};
 use crate::kv::Record;
-use crate::replicas::memory::Memory;
 use crate::storage::KeyRange;
 
 const EXIT_USAGE: u8 = 2;

@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::limits;
 use crate::metrics::Grpc;
 use crate::node::Node;
-use crate::replicas::problem::Problem;
+use crate::problem::Problem;
 use crate::request::Deadline;
 use crate::supervisor::Failure;
 

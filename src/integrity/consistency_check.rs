@@ -22,7 +22,7 @@ use crate::proto::v1;
 use crate::raft::Role;
 use crate::registry::RegistryExt as _;
 use crate::replicas::Replica;
-use crate::replicas::requests::suspect_error;
+use crate::replicas::serve::errors::suspect_error;
 use crate::request::Deadline;
 use crate::router::Target;
 use crate::transport::Kind;

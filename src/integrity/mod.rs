@@ -10,10 +10,11 @@ pub mod scrub;
 use std::sync::Arc;
 
 use crate::cluster::settings::ClusterSettings;
-use crate::replicas::{ClusterView, Local, Replicas};
+use crate::replicas::{Local, Replicas};
 use crate::router::Router;
 use crate::storage::DataDir;
 use crate::supervisor::Supervisor;
+use crate::view::ClusterView;
 
 /// Finds replicas that are corrupted or differ from the others, and has them replaced.
 #[derive(Debug)]

@@ -7,10 +7,10 @@ use std::time::Instant;
 
 use super::Integrity;
 use crate::cluster::options::Options;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, refused};
 use crate::hint::START_OVER;
 use crate::raft;
-use crate::replicas::{Replica, refused};
+use crate::replicas::Replica;
 use crate::storage::{self, Checked, DataDir, Engine};
 
 /// Checks that the storage engine can be opened, without changing anything.

@@ -12,9 +12,8 @@ use std::io;
 use std::time::Instant;
 
 use crate::cluster::options::Options;
-use crate::error::Result;
+use crate::error::{Result, refused};
 use crate::integrity::rebuild_engine;
-use crate::replicas::refused;
 use crate::storage::{DataDir, FORMAT_VERSION, Staged};
 use crate::types::GroupId;
 use crate::{meta, raft};

@@ -13,13 +13,14 @@ use super::{Network, Properties};
 use crate::budget::forward_limit::Lane;
 use crate::budget::work::{self, WorkBudget};
 use crate::budget::{Call, User};
-use crate::error::Result;
+use crate::error::{Result, refused};
 use crate::limits::{DECODE_BYTES_MAX, FEED_RESPONSE_BYTES_MAX, FORWARDED_STREAMS_MAX};
 use crate::proto::v1::peer_client::PeerClient;
 use crate::proto::v1::{PeerCall, PeerReply};
-use crate::replicas::{ClusterView, Local, refused};
+use crate::replicas::Local;
 use crate::transport::{self, GatedChannel, Impairments, Kind, Limit, Traffic, Transport, UsersRevision};
 use crate::types::NodeId;
+use crate::view::ClusterView;
 
 /// Timeout for sending a request. If it expires, the request is withdrawn, because there is probably no connection.
 const SEND_TIMEOUT: Duration = Duration::from_millis(500);

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::requests::suspect_error;
-use super::txn::Cleared;
-use super::{LocalReplica, Replica, Replicas, costs, refused};
+use super::{LocalReplica, Replica, Replicas, costs};
 use crate::budget::Call;
 use crate::budget::work::Kind;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::kv::feed::{Batch, Change, Child, Copied, Detail, Page, Query, Read, Stop, Value};
 use crate::kv::txn::{Frozen, Wanted};
 use crate::kv::{self, Assignment, Assignments, Keys};
 use crate::placement;
 use crate::raft::{Keyspace, KeyspaceView};
+use crate::replicas::serve::errors::suspect_error;
+use crate::replicas::serve::txn::Cleared;
 use crate::request::{BackfillRequest, Consistency, FeedRequest, FeedResponse, Span};
 use crate::runtime::{self, injected};
 use crate::types::PartitionId;

@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::timeout_at;
 
-use super::clock::revision_by_clock;
-use super::{Replica, Replicas, refused};
-use crate::error::{Error, Reason, Result};
+use super::{Replica, Replicas};
+use crate::error::{Error, Reason, Result, refused};
 use crate::kv::{self, Assignments, Command, Lift};
 use crate::raft::ProposeError;
 use crate::request::Deadline;
 use crate::runtime::random_id;
+use crate::view::clock::revision_by_clock;
 
 /// Even with a clock that is far ahead, revisions stay exact as numbers in JSON.
 const REVISION_MAX: u64 = 3 << 51;

@@ -1,32 +1,18 @@
-//! What this node holds: its open replicas, its view of the cluster, and its disk. Everything here is local, and never
-//! calls another node. A call for a partition that this node does not lead fails, and the router tries elsewhere.
+//! The open replicas of this node. [`serve`] runs calls on them, and [`upkeep`] maintains them in the background. Nothing here
+//! calls another node: a call for a partition that this node does not lead fails, and the router tries elsewhere.
 
 mod call_rate;
-pub mod checkpoints;
-pub mod clock;
-mod cluster_view;
 mod copy_rate;
 mod costs;
-pub mod disk_space;
 pub mod feed;
-pub mod identity;
-mod import;
 mod lift;
-pub mod local_member;
-pub mod memory;
-pub mod old_values;
-pub mod problem;
 pub mod quotas;
-pub mod reconnection;
-pub mod requests;
 mod saved_feed;
-mod scan;
 pub mod scrub_requests;
+pub mod serve;
 mod snapshot_file;
 pub mod snapshots;
-mod state;
-mod txn;
-pub mod witness;
+pub mod upkeep;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,6 +24,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 
+use crate::budget::disk_space::Disk;
+use crate::budget::memory::Memory;
 use crate::budget::work::WorkBudget;
 use crate::error::{Error, Reason, Result};
 use crate::hint::START_OVER;
@@ -46,14 +34,11 @@ use crate::raft::{self, Carrier, Class, Inbox, Role, Route};
 use crate::request::{Consistency, Deadline};
 use crate::supervisor::Supervisor;
 use crate::types::{GroupId, LogId, LogKey, PartitionId, ReplicaId};
+use crate::view::ClusterView;
 use crate::{kv, wal};
-pub(crate) use cluster_view::{APPLY_TIMEOUT, IN_OTHER_CLUSTER, NO_CLUSTER_YET, why_closed};
-pub use cluster_view::{Cluster, ClusterView};
 use copy_rate::CopyRate;
-use disk_space::Disk;
-use memory::Memory;
 use scrub_requests::ScrubRequests;
-pub(crate) use txn::Commit;
+pub(crate) use serve::txn::Commit;
 
 /// An fsync that takes longer than this counts as a hang. The limit is high because disks that stall for half a minute
 /// usually recover.
@@ -61,11 +46,6 @@ const FSYNC_STALL_MAX: Duration = Duration::from_secs(120);
 
 /// How often a probe that is waiting for a response checks whether a slow disk is the cause.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Returns the error for a node that can't start, or can't do something now.
-pub(crate) fn refused(message: impl std::fmt::Display) -> Error {
-    Error::new(Reason::Unavailable, message.to_string())
-}
 
 /// A shared handle to this node's replica of a partition.
 pub type Replica = Arc<LocalReplica>;
@@ -160,15 +140,15 @@ impl Local {
 /// The replicas of a node.
 #[derive(Debug)]
 pub struct Replicas {
-    view: Arc<ClusterView>,
-    supervisor: Arc<Supervisor>,
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) supervisor: Arc<Supervisor>,
     pub(crate) memory: Memory,
     pub(crate) feed_memory: Arc<kv::feed::FeedMemory>,
     pub(crate) wal: wal::Wal,
     pub(crate) store: Arc<raft::Store>,
     pub(crate) lineage: Arc<Lineage>,
     raft_metrics: raft::Metrics,
-    carrier: Arc<dyn Carrier>,
+    pub(crate) carrier: Arc<dyn Carrier>,
     pub(crate) disk: Arc<Disk>,
     full_quotas: RwLock<Arc<kv::FullQuotas>>,
     open: RwLock<BTreeMap<PartitionId, Replica>>,
@@ -177,7 +157,7 @@ pub struct Replicas {
     readers: raft::Readers,
     /// Set if a transaction had to step over the tombstones that only a checkpoint removes.
     wants_checkpoint: AtomicBool,
-    slow_pages: old_values::SlowPages,
+    slow_pages: upkeep::old_values::SlowPages,
     pub(crate) snapshots: snapshots::Snapshots,
     pub(crate) copy_rate: CopyRate,
     pub(crate) scrub_requests: ScrubRequests,
@@ -199,7 +179,7 @@ impl Replicas {
             work: WorkBudget::new(memory.work_bytes),
             readers: raft::Readers::default(),
             wants_checkpoint: AtomicBool::new(false),
-            slow_pages: old_values::SlowPages::default(),
+            slow_pages: upkeep::old_values::SlowPages::default(),
             snapshots: snapshots::Snapshots::new(memory.snapshot_bytes, disk.clone()),
             feed_memory: kv::feed::FeedMemory::new(memory.feed_bytes),
             memory,

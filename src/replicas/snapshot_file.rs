@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use super::disk_space::Disk;
+use crate::budget::disk_space::Disk;
 use crate::disk::Unnamed;
 use crate::kv::txn::snapshot::Overflow;
 
@@ -88,7 +88,7 @@ pub(super) mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::replicas::disk_space::Volume;
+    use crate::budget::disk_space::Volume;
 
     const MIB: usize = 1 << 20;
 

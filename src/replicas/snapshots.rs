@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 use rushkv_protocol::keys::quoted;
 use tokio::time::Instant;
 
-use super::disk_space::Disk;
 use super::snapshot_file::{SnapshotFile, Space};
 use super::{LocalReplica, Replica, Replicas, costs};
 use crate::budget::Call;
+use crate::budget::disk_space::Disk;
 use crate::budget::work::Kind;
 use crate::error::{Error, Reason, Result, invalid};
 use crate::fair_limit::{FairLimit, Holder, Reservation};

@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::error::{Error, Reason, Result};
 use crate::meta;
-use crate::replicas::local_member::leads;
-use crate::replicas::{APPLY_TIMEOUT, Cluster};
 use crate::router::metadata::MetadataGroup;
 use crate::runtime::unix_ms;
 use crate::types::NodeId;
+use crate::view::local_member::leads;
+use crate::view::{APPLY_TIMEOUT, Cluster};
 
 /// Timeout for asking the members which cluster versions they support.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -17,9 +17,10 @@ use crate::limits::BATCH_OPERATIONS_MAX;
 use crate::meta::CHILD_GENERATION;
 use crate::peer::Peers;
 use crate::proto::v1::{self, CopyPosition, ReadChangesRequest, ReadChangesResponse};
-use crate::replicas::{ClusterView, Replicas};
+use crate::replicas::Replicas;
 use crate::request::{Deadline, FeedRequest, Span};
 use crate::types::PartitionId;
+use crate::view::ClusterView;
 
 /// What backups, restores and splits need from all partitions.
 #[derive(Debug)]

@@ -17,10 +17,11 @@ use crate::error::{Error, Reason, Refusal, Result};
 use crate::peer::{PeerRequest, Peers};
 use crate::placement;
 use crate::raft;
-use crate::replicas::{ClusterView, Replicas};
+use crate::replicas::Replicas;
 use crate::request::{Attempt, Deadline, Routed};
 use crate::transport::{Kind, Leader};
 use crate::types::{GroupId, NodeId, PartitionId};
+use crate::view::ClusterView;
 use crate::waits::Wait;
 
 /// Maximum number of concurrent calls. Each call holds a permit, so that a shutdown can wait until all calls have

@@ -11,9 +11,9 @@ use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::meta;
 use crate::peer::Peers;
-use crate::replicas::ClusterView;
 use crate::runtime::unix_ms;
 use crate::types::GroupId;
+use crate::view::ClusterView;
 
 /// Pause between attempts to commit a command.
 const PAUSE: std::time::Duration = std::time::Duration::from_millis(50);

@@ -28,9 +28,10 @@ use crate::kv;
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
 use crate::peer::{PeerRequest, Peers};
-use crate::replicas::{Cluster, ClusterView, Replicas};
+use crate::replicas::Replicas;
 use crate::request::{Consistency, ScanPage, ScanQuery};
 use crate::types::PartitionId;
+use crate::view::{Cluster, ClusterView};
 use crate::{placement, transport};
 
 /// Pause between attempts while a partition has no leader.
@@ -279,7 +280,7 @@ fn merge(pages: Vec<ScanPage>, reverse: bool, limit: usize) -> ScanPage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replicas::requests::with_partition;
+    use crate::replicas::serve::errors::with_partition;
 
     fn page(keys: &[&str], more: bool) -> ScanPage {
         let record = |key: &&str| {

@@ -13,15 +13,16 @@ use super::leaders::Leaders;
 use super::txn::{Part, Transactions, mismatched};
 use super::{PAUSE, Target, is_worth_repeating, with_cause};
 use crate::budget::Call;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::kv::Record;
 use crate::kv::txn::snapshot::{Content, Reading, Scope};
 use crate::peer::{PeerRequest, Peers};
+use crate::replicas::Replicas;
 use crate::replicas::snapshots::{PinnedRecord, expired};
-use crate::replicas::{ClusterView, Replicas, refused};
 use crate::request::{KeepSnapshot, SnapshotId};
 use crate::runtime::{self, random_id};
 use crate::types::{NodeId, PartitionId};
+use crate::view::ClusterView;
 
 /// How long to wait for a node to close a snapshot. Otherwise, it does so when the snapshot has been idle.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

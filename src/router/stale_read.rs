@@ -17,10 +17,10 @@ use crate::error::{Error, Reason, Result};
 use crate::kv;
 use crate::meta::Generations;
 use crate::placement::{self, RoutingTable};
-use crate::replicas::Cluster;
 use crate::request::{Deadline, ScanPage, ScanQuery};
 use crate::router::leaders::Leaders;
 use crate::types::{NodeId, PartitionId};
+use crate::view::Cluster;
 
 /// How long to wait for a replica before asking the next one, too. Healthy replicas respond within milliseconds.
 const SLOW_AFTER: Duration = Duration::from_millis(500);

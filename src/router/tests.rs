@@ -10,14 +10,15 @@ use prometheus::Registry;
 use tokio::time::{Instant, sleep};
 
 use crate::budget::fair_share::tests::pools;
+use crate::budget::memory::Memory;
 use crate::budget::{Call, User};
 use crate::cluster::options::{BootstrapOptions, Options, Security};
 use crate::error::{Reason, Result};
 use crate::kv::{self, Assignment, Outcome, Write};
 use crate::node::Node;
-use crate::replicas::memory::Memory;
-use crate::replicas::{Cluster, Replica};
+use crate::replicas::Replica;
 use crate::request::Consistency;
+use crate::view::Cluster;
 use crate::{meta, storage};
 
 fn soon() -> Instant {

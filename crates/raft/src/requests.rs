@@ -52,7 +52,7 @@ pub(super) struct Caller {
 }
 
 /// Limits the memory that a node's replicas use to remember requests. Each replica gets an equal share.
-/// `src/replicas/memory.rs` sets the limit.
+/// `src/budget/memory.rs` sets the limit.
 #[derive(Debug)]
 pub struct RequestMemory(AtomicUsize);
 

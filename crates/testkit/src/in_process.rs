@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rushkv::api::server::{grpc, monitoring};
+use rushkv::budget::memory::Memory;
 use rushkv::cluster::options::{BootstrapOptions, Options, Security};
 use rushkv::meta::Settings;
 use rushkv::metrics;
 use rushkv::node::Node;
-use rushkv::replicas::memory::Memory;
 use rushkv::storage;
 use tokio::net::TcpListener;
 use tokio::sync::watch;

@@ -13,7 +13,7 @@ use rushkv_protocol::token::TokenHash;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
-use super::caller::LastSession;
+use super::authenticator::LastSession;
 use super::response::Lingering;
 use crate::api::listen::Replaceable;
 use crate::budget::fair_share::{Grant, Pools, Resource, Share};

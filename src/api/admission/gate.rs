@@ -5,7 +5,8 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tonic::codegen::http::HeaderMap;
 
-use super::caller::{Authenticator, connection_closing};
+use super::authenticator::Authenticator;
+use super::caller::connection_closing;
 use super::connection_state::{Connection, Remote};
 use super::origin::Origin;
 use super::request_body::CallGrants;

@@ -186,7 +186,7 @@ impl NodeService {
     fn check_restoring(&self, partition: PartitionId) -> Result<()> {
         let state = self.node.view.metadata()?;
         if state.backups.restore.is_none() {
-            return Err(crate::replicas::refused("no restore is in progress"));
+            return Err(crate::error::refused("no restore is in progress"));
         } else if !state.partitions.contains_key(&partition) {
             return Err(invalid(format!("there is no partition {partition}")));
         }

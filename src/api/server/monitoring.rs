@@ -32,7 +32,7 @@ use tonic::codegen::Service as _;
 
 use crate::access::Action;
 use crate::api::ControlPlane;
-use crate::api::admission::caller::Authenticator;
+use crate::api::admission::authenticator::Authenticator;
 use crate::api::listen::{self, Replaceable};
 use crate::limits::HANDSHAKE_TIMEOUT;
 use crate::meta::{TokenError, TokenIndex};

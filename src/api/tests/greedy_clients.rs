@@ -115,7 +115,7 @@ impl Target {
     }
 
     fn problems(&self) -> Vec<String> {
-        self.server.node.port_problems.get().unwrap().problems().into_iter().map(|it| it.message).collect()
+        self.server.node.port_problems.get().unwrap().shortages().into_iter().map(|it| it.message).collect()
     }
 }
 

@@ -15,8 +15,8 @@ use crate::api::grpc::health;
 use crate::api::server::monitoring;
 use crate::error::{Happened, Reason, from_status};
 use crate::limits::{PROBE_BYTES_MAX, PROBES_PER_CONNECTION_MAX};
+use crate::problem::{Problem, kinds};
 use crate::proto::v1;
-use crate::replicas::problem::{Problem, kinds};
 
 /// The connection preface that an HTTP/2 client sends.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

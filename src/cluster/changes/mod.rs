@@ -1,15 +1,14 @@
-//! Plans and applies changes to the cluster, and reports the progress of moves.
-//! `docs/decisions/moves.md` explains the design.
+//! Plans and applies changes to the cluster. `docs/decisions/moves.md` explains the design.
 
+mod admission;
 mod change;
+mod moves;
 mod plan;
 mod progress;
 
-use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use rushkv_protocol::error::OUTDATED_PLAN;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -21,12 +20,12 @@ use crate::cluster::moves::throttle::Throttle;
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::status::ClusterStatus;
 use crate::error::{Error, Reason, Result};
-use crate::meta::{self, Actor, Command, MemberState, MoveControl, Presence, Setting};
+use crate::meta::{self, Actor, Command, Presence};
 use crate::proto::v1;
-use crate::raft::Role;
-use crate::replicas::{APPLY_TIMEOUT, ClusterView, Local, Replicas};
+use crate::replicas::{Local, Replicas};
 use crate::router::Router;
-use crate::types::{Epoch, GroupId, NodeId, PartitionId};
+use crate::types::{Epoch, GroupId};
+use crate::view::{APPLY_TIMEOUT, ClusterView};
 use change::Change;
 use plan::{Inputs, plan, remaining_commands};
 
@@ -139,64 +138,6 @@ impl Changes {
     /// Starts to remove a member, even if the cluster will tolerate fewer failures.
     pub async fn leave(&self, name: &str, by: &Actor, deadline: Instant) -> Result<()> {
         self.apply_change(&Change::Leave(name.into()), None, None, by, deadline).await.map(drop)
-    }
-
-    /// Admits a node that asks for it.
-    ///
-    /// # Errors
-    /// Returns [`Reason::ClusterRefused`] if the node can't join until the cluster changes.
-    pub async fn peer_admit(&self, node: v1::Member, deadline: Instant) -> Result<v1::AdmitResponse> {
-        self.view.require_cluster()?;
-        let claimed = v1::PeerState { node: Some(node.clone()), ..v1::PeerState::default() };
-        meta::check_bounds(&Command::Join(joining(&claimed).0))
-            .map_err(|why| Error::new(Reason::InvalidArgument, why))?;
-        let reached = self.membership.reach(&node, deadline).await?;
-        let (change, by) = (self.admission(&joining(&reached).0)?, Actor::node(&node.name));
-        let made = self.propose_change(&change, None, Joining::Asking(&reached), &by, deadline).await;
-        let state = self.view.metadata()?;
-        let number = reached.node.and_then(|node| state.number_of_disk(&node.disk_id));
-        made?;
-        match number.filter(|number| state.members.contains_key(number)) {
-            Some(number) => Ok(v1::AdmitResponse {
-                cluster_id: state.cluster_id.clone(),
-                number: number.0,
-                members: self.membership.members(&state),
-            }),
-            None => {
-                Err(Error::new(Reason::Unavailable, "the admission has not been applied on this node yet"))
-            }
-        }
-    }
-
-    /// Returns the change that admits a node. A refused node keeps asking, so this decides without contacting the members.
-    fn admission(&self, join: &meta::Join) -> Result<Change> {
-        let state = self.view.metadata()?;
-        let Err(mut why) = meta::State::clone(&state).apply(Command::Join(join.clone())) else {
-            return Ok(Change::Join(join.address.clone()));
-        };
-        let is_automatic = [Setting::ReplaceEmptyDisks, Setting::ReplaceAfter]
-            .iter()
-            .all(|it| self.settings.setting(*it) > 0);
-        let is_namesake =
-            |member: &meta::Member| member.name == join.name && member.state == MemberState::Active;
-        let namesake = state.members.iter().find(|(_, member)| is_namesake(member));
-        if let Some((number, _)) =
-            namesake.filter(|_| is_automatic && state.number_of_disk(&join.disk_id).is_none())
-        {
-            match state.presence(*number) {
-                Presence::Away | Presence::Lost => {
-                    return Ok(Change::Replace(join.name.clone(), Some(join.address.clone())));
-                }
-                Presence::Present => {
-                    let delay = Setting::ReplaceAfter.show(self.settings.setting(Setting::ReplaceAfter));
-                    why += &format!(
-                        "; the cluster does this automatically once the old disk has been away for {delay}"
-                    );
-                }
-                Presence::Drained => {}
-            }
-        }
-        Err(Error::new(Reason::ClusterRefused, why))
     }
 
     /// Returns the state of the node that a change adds.
@@ -386,124 +327,6 @@ impl Changes {
                 Error::new(Reason::Unavailable, why)
             },
         )
-    }
-
-    /// Pauses, resumes or cancels moves, or finishes a split, on behalf of `by`. Repeated calls have no effect.
-    ///
-    /// # Errors
-    /// Returns [`Reason::InvalidArgument`] if a field is missing, and [`Reason::ClusterRefused`] if the change to
-    /// cancel is no longer the latest one, or if the split has not stopped.
-    pub async fn control_moves(
-        &self,
-        request: &v1::ControlMovesRequest,
-        by: &Actor,
-        deadline: Instant,
-    ) -> Result<()> {
-        let missing =
-            |field: &str| Err(Error::new(Reason::InvalidArgument, format!("missing field: {field}")));
-        let (control, action) = match (request.control(), request.change) {
-            (v1::MoveControl::Pause, _) => (MoveControl::Pause, "pause".into()),
-            (v1::MoveControl::Resume, _) => (MoveControl::Resume, "resume".into()),
-            (v1::MoveControl::Cancel, 0) => return missing("change"),
-            (v1::MoveControl::Cancel, change) => (MoveControl::Cancel(Epoch(change)), "cancel".into()),
-            (v1::MoveControl::FinishSplit, _) => {
-                let Some(child) = request.partition.map(PartitionId) else { return missing("partition") };
-                (MoveControl::FinishSplit(child), format!("finish-split {child}"))
-            }
-            (v1::MoveControl::Unspecified, _) => return missing("control"),
-        };
-        let (_call, command) = (self.router.leaders.enter()?, Command::ControlMoves(control));
-        self.router.metadata.change_audited(by, &format!("moves {action}"), command, deadline).await.map(drop)
-    }
-
-    /// Returns all moves, based on what the nodes report within [`DESCRIBE_TIMEOUT`].
-    pub async fn moves(&self) -> Result<v1::ListMovesResponse> {
-        self.view.require_member()?;
-        let cluster = self.view.require_cluster()?;
-        let state = &cluster.state;
-        let own = self.view.local_member().map(|local_member| local_member.number());
-        let deadline = Instant::now() + DESCRIBE_TIMEOUT;
-        let others: Vec<NodeId> =
-            state.members.keys().copied().filter(|number| Some(*number) != own).collect();
-        let answers =
-            join_all(others.iter().copied().map(|number| self.router.peers.describe(number, deadline))).await;
-        // A node that has just joined is connected before it can describe itself.
-        let running = (others.into_iter().zip(&answers))
-            .filter(|(number, answer)| answer.is_ok() || self.router.peers.is_connected(*number))
-            .map(|(number, _)| state.members[&number].name.as_str());
-        let running: Vec<&str> = running.chain([self.view.name()]).collect();
-        let (mut moves, mut stuck) = (self.led_moves(), self.stuck_partitions());
-        for answer in answers.into_iter().flatten() {
-            moves.extend(answer.moves);
-            stuck.extend(answer.stuck_partitions);
-        }
-        let reported: BTreeSet<u32> = moves.iter().filter(|it| it.is_split).map(|it| it.partition).collect();
-        let leaderless = |(it, _)| v1::Move { problem: "waiting for a leader".into(), ..it };
-        let begun = state
-            .splits
-            .iter()
-            .map(|(parent, split)| leaderless(progress::describe_split(state, *parent, split)));
-        let waiting = state
-            .to_split()
-            .into_iter()
-            .map(|route| progress::describe_waiting_split(state, route.partition));
-        moves.extend(begun.chain(waiting).filter(|it| !reported.contains(&it.partition)));
-        let reported: BTreeSet<u32> = moves.iter().filter(|it| !it.is_split).map(|it| it.partition).collect();
-        let is_unknown = |id: &&PartitionId| !reported.contains(&id.0);
-        let unknown = state.partitions.keys().filter(is_unknown);
-        moves.extend(unknown.filter_map(|id| {
-            progress::describe_without_leader(state, *id).or_else(|| progress::describe_lost(state, *id))
-        }));
-        let meta = self.view.local_member().map(|local_member| local_member.meta.status());
-        let has_leader = meta.is_some_and(|status| status.live_leader().is_some());
-        for it in &mut moves {
-            let why = stuck.remove(&it.partition);
-            if it.problem.is_empty() {
-                it.problem = match it.state() {
-                    v1::MoveState::Waiting if !has_leader => {
-                        "the metadata group has no leader; start its nodes".into()
-                    }
-                    _ => why.unwrap_or_default(),
-                };
-            }
-            progress::correct_problem(&mut it.problem, &running);
-        }
-        moves.sort_by_key(|it| it.partition);
-        let change = state.last_change().map_or(0, |epoch| epoch.0);
-        Ok(v1::ListMovesResponse { moves, is_paused: state.is_paused(), change })
-    }
-
-    /// Returns the moves of the partitions that this node leads.
-    pub fn led_moves(&self) -> Vec<v1::Move> {
-        let Some(cluster) = self.view.cluster() else { return Vec::new() };
-        let replicas = self.replicas.all();
-        let own = self.view.local_member().map(|local_member| local_member.number());
-        let is_connected = |number| Some(number) == own || self.router.peers.is_connected(number);
-        let led = replicas.iter().filter_map(|(id, replica)| {
-            let status = replica.group.status();
-            let transfer = |to| replica.group.transfer(to);
-            let (bytes, is_halted) = (replica.totals.bytes(), replica.totals.is_halted());
-            if status.role != Role::Leader {
-                return None;
-            }
-            progress::describe(&cluster.state, *id, &status, bytes, is_halted, transfer, is_connected)
-        });
-        let splits = cluster.state.splits.iter().filter_map(|(parent, split)| {
-            let (it, driver) = progress::describe_split(&cluster.state, *parent, split);
-            let replica = self.replicas.replica(driver).filter(|replica| replica.group.leads())?;
-            let copied_bytes = match driver == *parent {
-                true => split.bytes.saturating_sub(replica.totals.moved_bytes()),
-                false => split.bytes.min(replica.totals.bytes()),
-            };
-            let problem = replica.split_problem.lock().clone();
-            Some(v1::Move { copied_bytes, problem, ..it })
-        });
-        led.chain(splits).collect()
-    }
-
-    /// Returns the partitions whose moves can't start, with the reasons. Only the leader of group 0 knows the reasons.
-    pub fn stuck_partitions(&self) -> HashMap<u32, String> {
-        self.status.obstacles.of_partitions().into_iter().map(|(id, why)| (id.0, why)).collect()
     }
 
     /// Drains a member on behalf of `by`: other members take over its leadership until the drain is

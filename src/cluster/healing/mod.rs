@@ -16,11 +16,12 @@ use crate::cluster::settings::ClusterSettings;
 use crate::cluster::status::ClusterStatus;
 use crate::error::Reason;
 use crate::meta::{self, Command, Presence, Setting};
+use crate::problem::kinds;
 use crate::proto::v1::{self, ReplicaRole};
-use crate::replicas::problem::kinds;
-use crate::replicas::{ClusterView, Local, Replicas};
+use crate::replicas::{Local, Replicas};
 use crate::router::Router;
 use crate::types::{NodeId, PartitionId, ReplicaId};
+use crate::view::ClusterView;
 use crate::{dev_build, placement, raft};
 use plan::{Copies, Decision, Report, View, decide};
 

@@ -8,10 +8,10 @@ mod load;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::budget::memory::mib_for_replicas;
 use crate::hint::START_OR_RECOVER;
 use crate::meta::{Command, MemberState, Move, Presence, SplitCommand, SplitPhase, State};
 use crate::placement::{Candidate, substitute};
-use crate::replicas::memory::mib_for_replicas;
 use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
 use load::Load;
 

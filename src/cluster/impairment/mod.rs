@@ -19,10 +19,11 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::limits::MEMBERS_MAX;
 use crate::proto::v1::Impairment;
-use crate::replicas::{ClusterView, Replicas};
+use crate::replicas::Replicas;
 use crate::storage::ReadProbe;
 use crate::transport::Transport;
 use crate::types::NodeId;
+use crate::view::ClusterView;
 use causes::{Causes, Round};
 use sensors::{Load, Reads, Writes};
 

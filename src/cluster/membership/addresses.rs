@@ -105,7 +105,7 @@ impl Membership {
 
     /// Adopts newer announcements from another member's state: its own, and those of other members that it knows.
     /// Returns whether there were any.
-    pub(super) fn learn_addresses(&self, peer_state: &v1::PeerState) -> bool {
+    pub(in crate::cluster) fn learn_addresses(&self, peer_state: &v1::PeerState) -> bool {
         let Some(me) = self.view.local_member().filter(|me| me.identity.cluster_id == peer_state.cluster_id)
         else {
             return false;

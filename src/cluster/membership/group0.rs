@@ -6,15 +6,14 @@ use std::sync::atomic::Ordering;
 use super::bootstrap::intent::BOOTSTRAP;
 use super::{Membership, random_id};
 use crate::cluster::options::Options;
-use crate::error::Result;
+use crate::error::{Result, refused};
 use crate::hint::START_OVER;
 use crate::meta;
 use crate::proto::v1::{Bootstrap, Member};
-use crate::replicas::identity::Identity;
-use crate::replicas::local_member::LocalMember;
-use crate::replicas::refused;
 use crate::storage::DataDir;
 use crate::types::{GroupId, LogKey, NodeId};
+use crate::view::identity::Identity;
+use crate::view::local_member::LocalMember;
 
 /// Where this node gets its log of group 0 from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

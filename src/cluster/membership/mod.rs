@@ -8,10 +8,7 @@ pub mod bootstrap;
 pub mod fuzzing;
 mod group0;
 mod newest_secret;
-pub mod outdated;
 mod peer_calls;
-mod rejoin;
-pub mod standing;
 
 use std::sync::{Arc, OnceLock};
 
@@ -22,45 +19,46 @@ use crate::cluster::options::Options;
 use crate::error::{Error, Reason, Result};
 use crate::meta::JoinTarget;
 use crate::proto::v1::{Fence, JoinIntent, SeenPeer};
-use crate::replicas::{ClusterView, Local, Replicas};
+use crate::replicas::{Local, Replicas};
 use crate::router::Router;
 use crate::storage::DataDir;
 use crate::supervisor::Supervisor;
 use crate::transport::Transport;
+use crate::view::ClusterView;
 use addresses::Announcements;
 use bootstrap::standalone::Dissolution;
 
 /// Makes this node a member of a cluster, and keeps track of whether and where it is one.
 #[derive(Debug)]
 pub struct Membership {
-    view: Arc<ClusterView>,
+    pub(super) view: Arc<ClusterView>,
     supervisor: Arc<Supervisor>,
-    replicas: Arc<Replicas>,
+    pub(super) replicas: Arc<Replicas>,
     router: Arc<Router>,
-    transport: Arc<Transport>,
-    options: Options,
-    data_dir: Arc<DataDir>,
+    pub(super) transport: Arc<Transport>,
+    pub(super) options: Options,
+    pub(super) data_dir: Arc<DataDir>,
     /// A random id that identifies this process.
-    process_id: String,
+    pub(super) process_id: String,
     /// The cluster to join, if this node has dissolved its own.
     join_intent: Option<JoinIntent>,
     /// The cluster that has removed this node, and the addresses of its members at that time.
-    removed_from: OnceLock<JoinTarget>,
+    pub(super) removed_from: OnceLock<JoinTarget>,
     /// The contents of the file `FENCE`. Locked while the file is written.
-    fence: tokio::sync::Mutex<Fence>,
+    pub(super) fence: tokio::sync::Mutex<Fence>,
     announcements: Announcements,
     /// Where the peers have led in the last round of `Hello` requests before this node became a member.
     seen: watch::Sender<Vec<SeenPeer>>,
     /// The addresses of a cluster that has a member with this node's name and address, while this node has no cluster.
-    expected_by: OnceLock<Vec<String>>,
+    pub(super) expected_by: OnceLock<Vec<String>>,
     /// Each running `cluster init` holds a receiver.
     init_calls: watch::Sender<()>,
     started: Instant,
     /// Progress of dissolving this node's own cluster.
-    dissolution: watch::Sender<Dissolution>,
+    pub(super) dissolution: watch::Sender<Dissolution>,
     /// Held while the node accepts a bootstrap, an invitation or a rejoin, while it asks for admission, and while
     /// a bootstrap initializes group 0.
-    bootstrap_lock: tokio::sync::Mutex<()>,
+    pub(super) bootstrap_lock: tokio::sync::Mutex<()>,
 }
 
 impl Membership {

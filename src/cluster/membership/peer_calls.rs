@@ -3,8 +3,8 @@
 use super::Membership;
 use crate::error::{Error, Reason, Result};
 use crate::proto::v1;
-use crate::replicas::{IN_OTHER_CLUSTER, NO_CLUSTER_YET};
 use crate::types::NodeId;
+use crate::view::{IN_OTHER_CLUSTER, NO_CLUSTER_YET};
 
 impl Membership {
     pub async fn peer_hello(&self, request: v1::HelloRequest) -> v1::HelloResponse {

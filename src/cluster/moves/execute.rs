@@ -17,9 +17,9 @@ use crate::dev_build;
 use crate::meta::{self, MemberState};
 use crate::peer::PeerRequest;
 use crate::raft::{Group, MembershipError, Removed, Role, Status};
-use crate::replicas::local_member::{LocalMember, leads};
 use crate::replicas::{Confirmed, Replica};
 use crate::types::{GroupId, LogKey, NodeId, PartitionId, ReplicaId};
+use crate::view::local_member::{LocalMember, leads};
 
 /// How often to look for the next step of each group.
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
@@ -91,7 +91,6 @@ pub(crate) async fn run(reconciler: Weak<Reconciler>) {
         });
         join_all(taken).await;
         reconciler.close_excluded(&mut memory, &local_member, state).await;
-        reconciler.resolve_doubt(&local_member).await;
         if leads(&local_member.meta) {
             for number in state.removable() {
                 let removed = meta::Command::RemoveMember(number);
@@ -244,31 +243,6 @@ impl Reconciler {
                 tracing::info!(group = %id, step = shown, %error, "membership step failed, retrying")
             }
         }
-    }
-
-    /// Tells each doubtful replica which others its group has. Ends the node's doubt once it has opened all replicas that
-    /// it may have forgotten, and none is doubtful.
-    async fn resolve_doubt(self: &Arc<Reconciler>, me: &LocalMember) {
-        let doubts = self.replicas.store.doubts();
-        if let Some(witness) = doubts.witness() {
-            doubts.set_holders(me.meta.key(), vec![meta::group0_replica(witness)]);
-        }
-        if !doubts.is_raised() || me.meta.is_doubtful() || !me.meta.has_caught_up() {
-            return;
-        }
-        if let Err(error) = super::open::catch_up(self).await {
-            return self.supervisor.fail(error.to_string());
-        }
-        let state = me.state.borrow().clone();
-        for (id, replica) in self.replicas.all() {
-            // The leader reports the holders only after a change, so the wanted replicas may vote already.
-            let reported = state.holders(id.group()).into_iter().flat_map(|holders| &holders.replicas);
-            doubts.set_holders(
-                replica.group.key(),
-                reported.chain(state.current_replicas(id)).copied().collect(),
-            );
-        }
-        doubts.end(&self.replicas.groups().iter().map(Group::key).collect::<Vec<_>>());
     }
 
     /// Destroys replicas that their groups have excluded. Their ids are never reused.

@@ -16,10 +16,11 @@ use futures_util::future::BoxFuture;
 
 use crate::error::Result;
 use crate::raft::Group;
-use crate::replicas::{ClusterView, Local, Replicas};
+use crate::replicas::{Local, Replicas};
 use crate::router::Router;
 use crate::supervisor::Supervisor;
 use crate::types::LogKey;
+use crate::view::ClusterView;
 use crate::{kv, meta};
 
 /// The steps that differ between a real node and a simulated one.
@@ -39,9 +40,9 @@ impl std::fmt::Debug for Hooks {
 /// Makes the replicas of this node, and the groups that it leads, match the state of group 0.
 #[derive(Debug)]
 pub struct Reconciler {
-    view: Arc<ClusterView>,
-    supervisor: Arc<Supervisor>,
-    replicas: Arc<Replicas>,
+    pub(super) view: Arc<ClusterView>,
+    pub(super) supervisor: Arc<Supervisor>,
+    pub(super) replicas: Arc<Replicas>,
     router: Arc<Router>,
     hooks: Hooks,
     /// Held while the state of group 0 is applied to the replicas.

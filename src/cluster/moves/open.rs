@@ -12,11 +12,12 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use super::{Reconciler, plan};
-use crate::error::Result;
-use crate::replicas::local_member::LocalMember;
-use crate::replicas::{Cluster, LocalReplica, refused};
+use crate::error::{Result, refused};
+use crate::replicas::LocalReplica;
 use crate::router::txn::Resolver;
 use crate::types::{LogKey, NodeId, PartitionId, ReplicaId};
+use crate::view::Cluster;
+use crate::view::local_member::LocalMember;
 use crate::{crash_point, kv, meta, raft};
 
 /// Pause before a failed report to group 0 is retried.

@@ -19,8 +19,9 @@ use crate::meta::TokenIndex;
 use crate::peer::{NodeRequest, PeerRequest, Peers};
 use crate::proto::v1::QuotaUsage;
 use crate::replicas::quotas::UsageReport;
-use crate::replicas::{ClusterView, Local, Replica, Replicas};
+use crate::replicas::{Local, Replica, Replicas};
 use crate::runtime;
+use crate::view::ClusterView;
 use table::Table;
 
 /// A writer can exceed a quota by what it writes in about this time.

@@ -11,10 +11,10 @@ use super::stopped::{StoppedNode, check_owner, inspect, read_identity};
 use super::{Plan, VERSION, copy};
 use crate::cluster::membership::bootstrap::intent::{FENCE, JOINING};
 use crate::proto::v1::JoinIntent;
-use crate::replicas::clock::revision_by_clock;
-use crate::replicas::identity::Identity;
 use crate::storage::DataDir;
 use crate::types::{GroupId, LogKey, NodeId, PartitionId, ReplicaId};
+use crate::view::clock::revision_by_clock;
+use crate::view::identity::Identity;
 use crate::{disk, kv, lineage, meta, raft};
 
 /// This file exists while a recovery is in progress. A node does not start if its data directory contains it.

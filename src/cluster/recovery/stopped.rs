@@ -7,9 +7,9 @@ use std::sync::Arc;
 use super::{Cluster, Replica, Report, VERSION};
 use crate::cluster::membership::bootstrap::intent::BOOTSTRAP;
 use crate::lineage::Lineage;
-use crate::replicas::identity::Identity;
 use crate::storage::{self, DataDir};
 use crate::types::{GroupId, LogKey};
+use crate::view::identity::Identity;
 use crate::{kv, meta, raft, wal};
 
 /// An open data directory, with its log and its engine.

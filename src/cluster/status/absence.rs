@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use crate::meta::{Presence, State};
-use crate::replicas::problem::{Problem, kinds};
+use crate::problem::{Problem, kinds};
 use crate::types::{NodeId, PartitionId};
 
 /// The reasons why replicas can't move, from the last decision. Empty unless this node leads group 0.

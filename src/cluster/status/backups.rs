@@ -1,8 +1,8 @@
 //! Describes the targets that no longer get backups. The cluster knows only their ids, not their URLs.
 
 use crate::meta::Backups;
+use crate::problem::{Problem, kinds};
 use crate::proto::v1;
-use crate::replicas::problem::{Problem, kinds};
 
 /// Returns a problem for each target whose next point is late, or that has no good one and no runner.
 pub(super) fn overdue(backups: &Backups, now: u64) -> Vec<v1::Problem> {

@@ -1,7 +1,7 @@
 //! Shows how evenly bytes and calls are spread over nodes and partitions.
 
+use crate::problem::{Problem, kinds};
 use crate::proto::v1::{self, Node, Partition};
-use crate::replicas::problem::{Problem, kinds};
 use crate::types::PartitionId;
 
 /// A partition stands out if it has this many times as much as the others, for its range.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::ClusterStatus;
 use super::tracker::Subject;
+use crate::problem::{Problem, kinds};
 use crate::proto::v1;
-use crate::replicas::problem::{Problem, kinds};
 use crate::types::{LogKey, NodeId, PartitionId};
 
 impl ClusterStatus {

@@ -4,8 +4,8 @@
 use super::tracker::Subject;
 use super::{ClusterStatus, slow_majority};
 use crate::cluster::impairment::has_problem;
+use crate::problem::{Problem, kinds};
 use crate::proto::v1::{self, Impairment};
-use crate::replicas::problem::{Problem, kinds};
 use crate::types::NodeId;
 
 impl ClusterStatus {

@@ -24,18 +24,20 @@ use rushkv_protocol::cluster_url::ClusterUrl;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::budget::fair_share::Pools;
 use crate::cluster::options::Security;
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::users::expiry;
 use crate::error::{Error, Reason, Result};
 use crate::meta::{self, MemberState, Presence, TokenIndex};
+use crate::problem::{Problem, kinds, name_nodes};
 use crate::proto::v1;
-use crate::replicas::problem::{Problem, ProblemSource, kinds, name_nodes};
-use crate::replicas::{ClusterView, IN_OTHER_CLUSTER, Local, NO_CLUSTER_YET, Replicas, clock};
+use crate::replicas::{Local, Replicas};
 use crate::router::Router;
 use crate::runtime::unix_ms;
 use crate::supervisor::Supervisor;
 use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
+use crate::view::{ClusterView, IN_OTHER_CLUSTER, NO_CLUSTER_YET, clock};
 use crate::{dev_build, metrics, raft};
 use absence::Obstacles;
 use problems::merge;
@@ -92,7 +94,7 @@ pub struct ClusterStatus {
     /// Why replicas can't move. The healer sets this.
     pub(crate) obstacles: Obstacles,
     problem_tracker: tracker::Tracker,
-    port_problems: OnceLock<Arc<dyn ProblemSource>>,
+    port_problems: OnceLock<Arc<Pools>>,
     /// The server sets this when it starts.
     pub(crate) port_metrics: OnceLock<Arc<metrics::Grpc>>,
     /// Whether the node has finished its start, and whether it is about to stop.

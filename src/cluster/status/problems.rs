@@ -8,15 +8,16 @@ use std::time::Duration;
 use super::ClusterStatus;
 use super::replicas::{Lack, is_dispensable, is_moving, unhealthy_replicas};
 use super::tracker::Subject;
+use crate::budget::fair_share::Pools;
 use crate::hint::SAVE_LAST_COPY;
 use crate::meta::{self, CreationState, Desired, MemberState, Presence};
+use crate::problem::{Problem, kinds};
 use crate::proto::v1;
 use crate::raft::{Role, Status};
 use crate::replicas::Replica;
-use crate::replicas::local_member::leads;
-use crate::replicas::problem::{Problem, ProblemSource, kinds};
 use crate::runtime::unix_ms;
 use crate::types::{GroupId, LogKey, NodeId, PartitionId};
+use crate::view::local_member::leads;
 
 /// An fsync that takes longer than this is reported as a problem. On a healthy disk, an fsync takes milliseconds.
 const STALL_MIN: Duration = Duration::from_secs(5);
@@ -353,7 +354,7 @@ impl ClusterStatus {
             );
             Problem::new(kinds::EXPIRY_INDEX_CORRUPTED, message).in_partitions([id])
         });
-        let of_port = self.port_problems.get().map(|port| port.problems()).unwrap_or_default();
+        let of_port = self.port_problems.get().map(|port| port.shortages()).unwrap_or_default();
         let restore = self.view.cluster().and_then(|cluster| restore_problem(&cluster.state.backups));
         let of_cluster = restore.into_iter().chain(self.split_mismatches());
         let reads = self.replicas.all().into_iter().filter_map(|(id, replica)| read_failure(id, &replica));
@@ -391,7 +392,7 @@ impl ClusterStatus {
     }
 
     /// Adds the problems of the gRPC port to those that this node reports. Only the first call has an effect.
-    pub fn report_problems_of_port(&self, port: Arc<dyn ProblemSource>) {
+    pub fn report_problems_of_port(&self, port: Arc<Pools>) {
         self.port_problems.get_or_init(|| port);
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::ClusterStatus;
 use crate::meta::{MemberState, Presence};
-use crate::replicas::problem::{Problem, kinds};
+use crate::problem::{Problem, kinds};
 use crate::runtime::unix_ms;
 
 /// For this long after its start, a node is not ready while one of its partitions has no leader. After that, the cause is

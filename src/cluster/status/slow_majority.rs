@@ -1,8 +1,8 @@
 //! Finds the partitions whose writes wait for a slow disk. Another leader does not help there, because a majority needs the disk.
 
 use super::assessment::serves_without;
+use crate::problem::{Problem, kinds};
 use crate::proto::v1;
-use crate::replicas::problem::{Problem, kinds};
 use crate::types::PartitionId;
 
 /// Returns the partitions that have a majority without the nodes in `down`, but only with one of the nodes in `slow`.

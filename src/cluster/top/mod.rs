@@ -16,8 +16,9 @@ use crate::error::Result;
 use crate::peer::{NodeRequest, PeerRequest, Peers};
 use crate::placement::RoutingTable;
 use crate::proto::v1;
-use crate::replicas::{ClusterView, Local, Replicas};
+use crate::replicas::{Local, Replicas};
 use crate::traffic::{Period, SAMPLE_RATE, SlowCall, Traffic};
+use crate::view::ClusterView;
 use merge::{SLOW_CALLS_MAX, calls_of, merge};
 
 /// The rates are means over this many periods of a second.

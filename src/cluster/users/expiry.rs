@@ -1,7 +1,7 @@
 //! Warns before tokens expire. All times are in milliseconds since the Unix epoch.
 
 use crate::meta::{Token, Users};
-use crate::replicas::problem::{Problem, kinds};
+use crate::problem::{Problem, kinds};
 
 const HOUR_MS: u64 = 3_600_000;
 

@@ -8,7 +8,7 @@ use tokio::sync::{Notify, mpsc};
 use super::*;
 use crate::daemon::systemd::tests::Manager;
 use crate::error::{Error, Reason};
-use crate::replicas::problem::kinds;
+use crate::problem::kinds;
 
 #[derive(Default)]
 struct FakeNode {

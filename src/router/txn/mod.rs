@@ -24,7 +24,7 @@ use super::metadata::MetadataGroup;
 use super::metrics::Metrics;
 use super::{PAUSE, Target, is_worth_repeating};
 use crate::budget::Call;
-use crate::error::{Error, Reason, Refusal, Result};
+use crate::error::{Error, Reason, Refusal, Result, refused};
 use crate::kv::txn::snapshot::{Content, Reading, Scope};
 use crate::kv::txn::steps::{Answer, Step};
 use crate::kv::txn::{AttemptId, Merger, Slice, is_locked_error};
@@ -32,10 +32,11 @@ use crate::kv::{self, Txn};
 use crate::peer::{PeerRequest, Peers};
 use crate::placement;
 use crate::proto::v1::TxnResponse;
-use crate::replicas::requests::LEADER;
-use crate::replicas::{ClusterView, Commit, Replicas, refused};
+use crate::replicas::serve::errors::LEADER;
+use crate::replicas::{Commit, Replicas};
 use crate::request::{Attempt, Deadline, Routed};
 use crate::types::{NodeId, PartitionId};
+use crate::view::ClusterView;
 use crate::waits::Wait;
 
 /// Routes transactions, and coordinates those whose home this node leads.

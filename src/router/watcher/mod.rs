@@ -50,10 +50,10 @@ use crate::kv::Keys;
 use crate::kv::feed::{Change, Detail, Effect, Read};
 use crate::limits::check_size;
 use crate::proto::v1::{Event, WatchResponse};
-use crate::replicas::ClusterView;
 use crate::runtime::injected;
 use crate::supervisor::Supervisor;
 use crate::types::PartitionId;
+use crate::view::ClusterView;
 
 /// How often an idle watcher gets its position. Without it, the position would become too old to resume from.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);

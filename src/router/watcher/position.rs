@@ -12,10 +12,10 @@ use crate::kv::feed::{Batch, Child, Cursor, Detail, Stop};
 use crate::limits::KEY_BYTES_MAX;
 use crate::meta::CHILD_GENERATION;
 use crate::placement;
-use crate::replicas::Cluster;
 use crate::request::{FeedRequest, Span};
 use crate::runtime::injected;
 use crate::types::PartitionId;
+use crate::view::Cluster;
 
 /// The maximum size of an encoded position. In Base64, and with the name of its header, it fits into the 8 KiB that nginx
 /// allows for a line of a request.

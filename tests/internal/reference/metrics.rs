@@ -129,7 +129,7 @@ fn register_all(registry: &prometheus::Registry) {
     crate::transport::Metrics::register(registry).unwrap().create_series();
     crate::raft::Metrics::register(registry).unwrap();
     crate::wal::Metrics::register(registry).unwrap();
-    crate::replicas::checkpoints::register(registry).unwrap();
+    crate::replicas::upkeep::checkpoints::register(registry).unwrap();
     crate::compaction::register(registry).unwrap();
     crate::daemon::stderr::register(registry).unwrap();
     let gauges = crate::cluster::gauges::Gauges::register(registry).unwrap();

@@ -469,6 +469,11 @@ pub fn invalid<T>(message: impl Into<String>) -> Result<T> {
     Err(Error::new(Reason::InvalidArgument, message))
 }
 
+/// Returns the error for a node that can't start, or can't do something now.
+pub fn refused(message: impl fmt::Display) -> Error {
+    Error::new(Reason::Unavailable, message.to_string())
+}
+
 /// Maximum number of bytes of a client's input that an error repeats.
 pub const EXCERPT_BYTES_MAX: usize = 64;
 

@@ -12,12 +12,11 @@ use super::intent::BOOTSTRAP;
 use super::join::{Channels, call_peer, member};
 use crate::cluster::membership::group0::Group0Origin;
 use crate::cluster::membership::{Membership, random_id};
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::limits::MEMBERS_MAX;
 use crate::proto::v1::{self, Bootstrap, Member};
-use crate::replicas::identity::Identity;
-use crate::replicas::refused;
 use crate::types::{NodeId, ReplicaId};
+use crate::view::identity::Identity;
 use crate::{crash_point, meta};
 
 /// Timeout for contacting the members of an earlier bootstrap. It is short, so that this node can still respond to

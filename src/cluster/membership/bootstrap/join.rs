@@ -22,14 +22,13 @@ use super::peer_check;
 use super::plan::{BootstrapStep, PeerResponse, decide, decide_after_dissolution, nodes_behind};
 use crate::cluster::membership::Membership;
 use crate::cluster::membership::group0::Group0Origin;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::proto::v1::{self, Member};
-use crate::replicas::identity::Identity;
-use crate::replicas::local_member::{LocalMember, leads};
-use crate::replicas::refused;
 use crate::request::Deadline;
 use crate::transport::{self, Kind, PROTOCOL_MAX, PROTOCOL_MIN};
 use crate::types::NodeId;
+use crate::view::identity::Identity;
+use crate::view::local_member::{LocalMember, leads};
 use crate::{crash_point, meta};
 
 /// Interval between rounds of `Hello` requests.
@@ -83,7 +82,7 @@ impl Membership {
         }
     }
 
-    pub(in crate::cluster::membership) fn own_member(&self) -> Member {
+    pub(in crate::cluster) fn own_member(&self) -> Member {
         Member {
             number: self.view.local_member().map_or(0, |local_member| local_member.number().0),
             name: self.options.name.clone(),
@@ -107,7 +106,7 @@ impl Membership {
     }
 
     /// Returns the state that this node sends to its peers.
-    pub(in crate::cluster::membership) fn peer_state(&self) -> v1::PeerState {
+    pub(in crate::cluster) fn peer_state(&self) -> v1::PeerState {
         let mut peer_state = v1::PeerState {
             node: Some(self.own_member()),
             settings: Some(self.settings()),
@@ -420,17 +419,14 @@ impl Membership {
     }
 
     /// Returns the complete response to a `Hello` request.
-    pub(in crate::cluster::membership) async fn hello_response(
-        &self,
-        address: &str,
-    ) -> Result<v1::HelloResponse> {
+    pub(in crate::cluster) async fn hello_response(&self, address: &str) -> Result<v1::HelloResponse> {
         let request = v1::HelloRequest { from: Some(self.peer_state()) };
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         self.call_at(address, deadline, |mut peer| async move { peer.hello(request).await }).await
     }
 
     /// Sends one idempotent request to the node at this address. The node does not have to be a member.
-    pub(in crate::cluster::membership) async fn call_at<R, F>(
+    pub(in crate::cluster) async fn call_at<R, F>(
         &self,
         address: &str,
         deadline: Deadline,

@@ -12,7 +12,7 @@ use super::join::{Channels, HELLO_INTERVAL};
 use super::plan::{PeerCheck, compare_clusters};
 use crate::cluster::membership::Membership;
 use crate::error::{Error, Reason, Result};
-use crate::replicas::problem::{Problem, kinds};
+use crate::problem::{Problem, kinds};
 use crate::types::NodeId;
 use crate::{dev_build, meta};
 

@@ -21,13 +21,12 @@ use super::intent::JOINING;
 use super::join::HELLO_INTERVAL;
 use crate::budget::Call;
 use crate::cluster::membership::Membership;
-use crate::error::{Error, Reason, Result, excerpt};
+use crate::error::{Error, Reason, Result, excerpt, refused};
 use crate::meta::{self, Command, JoinTarget};
 use crate::proto::v1;
-use crate::replicas::local_member::leads;
-use crate::replicas::refused;
 use crate::request::Deadline;
 use crate::types::PartitionId;
+use crate::view::local_member::leads;
 use crate::{crash_point, kv};
 
 /// Timeout for one command to a group of this node.
@@ -40,7 +39,7 @@ const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Progress of the dissolution.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::cluster::membership) enum Dissolution {
+pub(in crate::cluster) enum Dissolution {
     /// No dissolution was requested, or its outcome has not been decided yet.
     Undecided,
     /// The cluster stays as it is, for this reason.

@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::join::HELLO_INTERVAL;
 use super::standalone::in_use_message;
+use crate::cluster::lost_state::standing::has_removed;
 use crate::cluster::membership::Membership;
-use crate::cluster::membership::standing::has_removed;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::hint::REJOIN;
 use crate::meta;

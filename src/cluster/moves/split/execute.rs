@@ -14,18 +14,19 @@ use crate::budget::Call;
 use crate::cluster::moves::Reconciler;
 use crate::codec::{decode, encode};
 use crate::crash_point;
-use crate::error::{Reason, Result};
+use crate::error::{Reason, Result, refused};
 use crate::kv::feed::{Batch, Change, Cursor, Detail, Query, Read, Stop};
 use crate::kv::{self, Assignment, Import, Imported, Keys, Record};
 use crate::meta::{Command, CreationState, Setting, Split, SplitCommand, SplitPhase, State};
 use crate::placement::{self, Tally};
 use crate::raft::KeyspaceView;
-use crate::replicas::{ClusterView, Replica, Replicas, refused};
+use crate::replicas::{Replica, Replicas};
 use crate::request::{FeedRequest, Span};
 use crate::router::Router;
 use crate::router::feed::CALL_TIMEOUT;
 use crate::runtime::injected;
 use crate::types::PartitionId;
+use crate::view::ClusterView;
 
 /// How often the nodes are asked for their free disk space.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use crate::cluster::status::assessment;
+use crate::problem::kinds::{self, Kind};
 use crate::proto::v1;
-use crate::replicas::problem::kinds::{self, Kind};
 
 /// Problems that do not affect availability. Scripts must not wait for an operator to solve them.
 const HARMLESS: [Kind; 9] = [
@@ -208,7 +208,7 @@ fn blockers(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replicas::problem::Problem;
+    use crate::problem::Problem;
     use crate::types::PartitionId;
 
     fn partition(voters: usize) -> v1::Partition {

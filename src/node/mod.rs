@@ -1,27 +1,30 @@
-//! Builds the parts of a node, starts their loops, and stops them. No part knows [`Node`].
+//! Builds the parts of a node, and starts their jobs. No part knows [`Node`].
 //!
 //! What happens at startup depends on the data directory. If it contains an identity, the node continues as that
 //! member, and opens the replicas that group 0 assigns to it. If it contains an unfinished bootstrap, the node resumes
 //! the bootstrap. If it is empty, the node creates a single-node cluster, or contacts its peers ([`join`]).
 
-use std::path::Path;
-use std::sync::atomic::Ordering;
+mod recover;
+mod shutdown;
+
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::budget::disk_space::Disk;
 use crate::cluster::audit::{self, Audit};
 use crate::cluster::backup::Backups;
 use crate::cluster::changes::Changes;
 use crate::cluster::gauges::{Gauges, Sources};
 use crate::cluster::healing::{self, Healer};
-use crate::cluster::membership::bootstrap::intent::{BOOTSTRAP, FENCE, JOINING};
+use crate::cluster::impairment;
+use crate::cluster::lost_state::{outdated, standing, witness};
+use crate::cluster::membership::bootstrap::intent::FENCE;
 use crate::cluster::membership::bootstrap::{join, standalone};
-use crate::cluster::membership::{Membership, addresses, outdated, random_id, standing};
+use crate::cluster::membership::{Membership, addresses, random_id};
 use crate::cluster::moves::throttle::Throttle;
 use crate::cluster::moves::{Hooks, Reconciler, open};
 use crate::cluster::options::Options;
@@ -31,21 +34,15 @@ use crate::cluster::status::ClusterStatus;
 use crate::cluster::top::Top;
 use crate::cluster::users::lag::Lag;
 use crate::cluster::users::{self, UserDirectory};
-use crate::cluster::{impairment, recovery};
 use crate::compaction::{self, Compaction};
-use crate::error::{Error, Reason, Result};
-use crate::hint::START_OVER;
-use crate::integrity::{Integrity, consistency_check, rebuild_engine, replace_replica, scrub};
-use crate::lineage::Lineage;
+use crate::error::{Error, Reason, Result, refused};
+use crate::integrity::{Integrity, consistency_check, replace_replica, scrub};
 use crate::peer::grpc::GrpcNetwork;
 use crate::peer::reply::Response as _;
 use crate::peer::{NodeRequest, Peers};
-use crate::proto::v1::{Bootstrap, DescribeResponse, Fence, JoinIntent};
-use crate::replicas::disk_space::Disk;
-use crate::replicas::identity::Identity;
-use crate::replicas::{
-    ClusterView, Foundation, Local, Replicas, checkpoints, old_values, reconnection, refused, witness,
-};
+use crate::proto::v1::{DescribeResponse, Fence};
+use crate::replicas::upkeep::{checkpoints, old_values, reconnection};
+use crate::replicas::{Foundation, Local, Replicas};
 use crate::request::Deadline;
 use crate::router::serve::{NodeHandler, PeerService};
 use crate::router::{Router, cluster_version, feed};
@@ -53,21 +50,10 @@ use crate::storage::DataDir;
 use crate::supervisor::Supervisor;
 use crate::tls::{self, Tls};
 use crate::transport::{self, Transport};
-use crate::types::{GroupId, LogKey};
-use crate::{disk, meta, migration, raft, wal};
-
-/// Returns whether the node with this data directory is a member of a cluster, or has agreed to become one. Also
-/// returns true if one of its files can't be read.
-pub fn has_cluster(data_dir: &Path) -> bool {
-    !matches!(Identity::read(data_dir), Ok(None))
-        || !matches!(BOOTSTRAP.read(data_dir), Ok(None))
-        || !matches!(JOINING.read(data_dir), Ok(None))
-}
-
-/// Returns the name of the member that this data directory belongs to.
-pub fn recorded_name(data_dir: &Path) -> Option<String> {
-    Some(Identity::read(data_dir).ok()??.name)
-}
+use crate::view::ClusterView;
+use crate::{meta, raft, wal};
+use recover::{RecoveredState, recover};
+pub use recover::{has_cluster, recorded_name};
 
 /// A running node: its parts, which hold only the parts that they need.
 #[derive(Debug)]
@@ -95,17 +81,6 @@ pub struct Node {
     /// `None` if the node is open.
     pub tls: Option<Arc<Tls>>,
     data_dir: Arc<DataDir>,
-}
-
-/// The state that is recovered from disk before any group starts.
-struct RecoveredState {
-    data_dir: Arc<DataDir>,
-    wal: wal::Wal,
-    store: Arc<raft::Store>,
-    lineage: Arc<Lineage>,
-    identity: Option<Identity>,
-    bootstrap: Option<Bootstrap>,
-    join_intent: Option<JoinIntent>,
 }
 
 impl Node {
@@ -238,6 +213,7 @@ impl Node {
         tasks.spawn(quotas::count(Arc::downgrade(&node.quotas)));
         tasks.spawn(quotas::collect(Arc::downgrade(&node.quotas)));
         node.reconciler.start();
+        tasks.spawn(crate::cluster::lost_state::doubts::run(Arc::downgrade(&node.reconciler)));
         tasks.spawn(join::run(Arc::downgrade(&node.membership)));
         tasks.spawn(addresses::run(Arc::downgrade(&node.membership)));
         tasks.spawn(standalone::run(Arc::downgrade(&node.membership)));
@@ -269,81 +245,6 @@ impl Node {
         tasks.spawn(compaction::run(Arc::downgrade(&node.compaction), compaction_seconds));
         tasks.spawn(checkpoints::watch_log(Arc::downgrade(&node.replicas), node.replicas.wal.clone()));
         Ok(node)
-    }
-
-    /// Transfers the leadership of every group that this node leads (invariant 12). Only voters that have caught up can
-    /// take over. After that, this node can stop without making clients wait for an election.
-    pub async fn transfer_leaderships(&self, deadline: Deadline) {
-        self.status.is_stopping.store(true, Ordering::Relaxed);
-        let local_member = self.view.local_member();
-        let replicas = self.replicas.all();
-        let meta = async {
-            if let Some(local_member) = &local_member {
-                transfer_leaderships(&local_member.meta, deadline).await;
-            }
-        };
-        let data = replicas.iter().map(|(_, replica)| transfer_leaderships(&replica.group, deadline));
-        tokio::join!(meta, futures_util::future::join_all(data));
-    }
-
-    /// Rejects new calls, waits for those in flight, checkpoints the engine and closes everything. If this takes longer
-    /// than the deadline, the next start runs a recovery.
-    pub async fn shutdown(&self, deadline: Deadline) -> Result<()> {
-        // Wait only for half of the remaining time, so that a call that hangs does not use up the time needed to close the
-        // data directory.
-        let now = Instant::now();
-        if !self.router.leaders.close(now + deadline.saturating_duration_since(now) / 2).await {
-            tracing::warn!(
-                "calls were still in flight at the deadline; their callers will not receive a response"
-            );
-        }
-        self.supervisor.stop_tasks().await;
-        // During a replay, the engine contains data from different points in time until every replica has been opened
-        // again. If the node stops before that, don't mark the stop as clean: the next start has to repeat the replay,
-        // and must not trust the engine's own records of what was applied.
-        let local_member = self.view.local_member();
-        let replicas = self.replicas.all();
-        // Ignore unopened replicas of group 0. They belong to bootstraps that never completed, and are no longer used.
-        let recovered = self.replicas.store.unopened().iter().all(|key| key.group == GroupId::META);
-        // A replica that was still being opened has not been recovered either.
-        let recovered = recovered && {
-            let meta = local_member.as_ref().map(|local_member| local_member.meta.key());
-            let held: Vec<LogKey> =
-                replicas.iter().map(|(_, replica)| replica.group.key()).chain(meta).collect();
-            self.replicas.store.opened().iter().all(|key| held.contains(key))
-        };
-        let whole = recovered || !self.replicas.store.is_replay();
-        let stopping = async {
-            if let Some(local_member) = &local_member {
-                local_member.meta.shutdown().await;
-            }
-            for (_, replica) in &replicas {
-                replica.group.shutdown().await;
-            }
-            self.transport.shutdown();
-        };
-        if tokio::time::timeout_at(deadline, stopping).await.is_err() {
-            return Err(refused("the groups did not stop before the deadline; the next start will recover"));
-        }
-        let (replicas, data_dir) = (self.replicas.clone(), self.data_dir.clone());
-        let closing = tokio::task::spawn_blocking(move || -> Result<()> {
-            replicas.store.checkpoint().map_err(refused)?;
-            replicas.store.engine().close().map_err(refused)?;
-            replicas.wal.close().map_err(refused)?;
-            replicas.lineage.save_all().map_err(refused)?;
-            if whole {
-                data_dir.mark_clean_stop().map_err(refused)?;
-            }
-            // Use only half of the remaining time, so that the stop does not count as failed.
-            let now = std::time::Instant::now();
-            replicas.save_feed(data_dir.path(), now + deadline.into_std().saturating_duration_since(now) / 2);
-            Ok(())
-        });
-        match tokio::time::timeout_at(deadline, closing).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(error)) => Err(Error::new(Reason::Internal, error.to_string())),
-            Err(_) => Err(refused("closing took longer than the deadline; the next start will recover")),
-        }
     }
 }
 
@@ -404,121 +305,4 @@ fn check(node: &Node, engine: Option<crate::storage::Sizes>, gauges: &mut Gauges
     if let Ok(state) = view.metadata() {
         gauges.teams.set(&state.users, &quotas.refresh());
     }
-}
-
-/// How long to wait for the new leader to commit the old leader's entries and to report this.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
-
-async fn transfer_leaderships(group: &raft::Group, deadline: Deadline) {
-    let status = group.status();
-    if status.role != raft::Role::Leader || status.voters.len() < 2 {
-        return;
-    }
-    match group.step_down(deadline).await {
-        Ok(true) => {}
-        // The leadership has moved anyway: another replica was elected, or the chosen one took over late.
-        Ok(false) if group.status().leader.is_some_and(|leader| leader != group.key().replica) => {}
-        Ok(false) => tracing::warn!(key = %group.key(), "no replica has taken over the leadership in time"),
-        Err(error) => tracing::warn!(key = %group.key(), %error, "failed to transfer the leadership"),
-    }
-    // Wait for the results of the last writes, because clients can't receive them after the ports are closed.
-    group.wait_for_proposals(deadline.min(Instant::now() + HANDOVER_TIMEOUT)).await;
-}
-
-fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredState> {
-    let mut data_dir =
-        DataDir::open_to_migrate(&options.data_dir, options.engine).map_err(|error| match error {
-            crate::storage::Error::Incompatible(why) => mismatch(why),
-            error => refused(error),
-        })?;
-    let join_intent = JOINING.read(data_dir.path()).map_err(refused)?;
-    if let Some(join_intent) =
-        join_intent.as_ref().filter(|join_intent| join_intent.left_disk_id == data_dir.disk_id())
-    {
-        let cluster_id = &join_intent.cluster_id;
-        let emptied = if join_intent.keeps_data {
-            let path = data_dir.aside_dir();
-            tracing::info!(cluster_id, path = %path.display(), "setting the old data aside to join again");
-            data_dir.set_aside()
-        } else {
-            tracing::info!(cluster_id, "emptying the data directory to join another cluster");
-            data_dir.recreate()
-        };
-        data_dir = emptied.map_err(refused)?;
-    }
-    recovery::refuse_interrupted(data_dir.path()).map_err(refused)?;
-    let identity = match Identity::read(data_dir.path()).map_err(refused)? {
-        Some(identity) => {
-            identity.check(data_dir.path(), &options.name, data_dir.disk_id()).map_err(mismatch)?;
-            Some(identity)
-        }
-        None => None,
-    };
-    // If the node has an identity, the bootstrap file is obsolete and is deleted later.
-    let bootstrap = match identity {
-        Some(_) => None,
-        None => BOOTSTRAP.read(data_dir.path()).map_err(refused)?,
-    };
-    let members = bootstrap.iter().flat_map(|bootstrap| &bootstrap.initial_members);
-    if let Some(me) = members.into_iter().find(|one| one.disk_id == data_dir.disk_id())
-        && me.name != options.name
-    {
-        return Err(mismatch(format!(
-            "the data directory {} takes part in a bootstrap as \"{2}\", but node_id is \"{1}\" (if empty, the \
-             host name): if the host was renamed, set node_id = \"{2}\"; if the directory is a copy, start with \
-             a new data_dir",
-            options.data_dir.display(),
-            options.name,
-            me.name
-        )));
-    }
-    // Opening the log would create an empty one.
-    if identity.is_some() && !wal::exists(&data_dir.wal_dir()).map_err(refused)? {
-        let dir = data_dir.wal_dir();
-        return Err(refused(format!(
-            "{} has no segment: the log is incomplete: {START_OVER}",
-            dir.display()
-        )));
-    }
-    migration::run(&mut data_dir, options)?;
-    let data_dir = Arc::new(data_dir);
-    let engine = rebuild_engine::check_engine(&data_dir)?;
-    // The log is checked while it is opened, also before anything changes. From then on, the node writes to the directory.
-    let started = Instant::now();
-    let wal_options = wal::Options {
-        cache_bytes: options.memory.log_cache_bytes,
-        queue_bytes: options.memory.log_queue_bytes,
-        ..wal::Options::new(data_dir.wal_dir())
-    };
-    let wal = wal::Wal::open(wal_options, wal_metrics).map_err(refused)?;
-    tracing::info!(seconds = started.elapsed().as_secs_f64(), "write-ahead log recovered");
-    if identity.is_none() && bootstrap.is_none() && !wal.keys().is_empty() {
-        return Err(refused(format!(
-            "{}: the file IDENTITY is missing, but there is a log: {START_OVER}",
-            options.data_dir.display()
-        )));
-    }
-    let lineage = Lineage::open(Arc::new(disk::Disk), data_dir.path(), &options.advertise_addr, &wal)
-        .map_err(refused)?;
-
-    let started = Instant::now();
-    let clean = data_dir.take_clean_stop().map_err(refused)?;
-    let engine = rebuild_engine::open_engine(&data_dir, engine, options, clean)?;
-    let store = raft::Store::open(engine, data_dir.path(), clean).map_err(refused)?;
-    store.limit_requests(options.memory.outcome_bytes);
-    tracing::info!(engine = %options.engine, clean, seconds = started.elapsed().as_secs_f64(), "engine opened");
-    Ok(RecoveredState {
-        data_dir,
-        wal,
-        store: Arc::new(store.with_doubts(lineage.doubts().clone())),
-        lineage,
-        identity,
-        bootstrap,
-        join_intent,
-    })
-}
-
-/// Returns the error for options that don't fit the data directory.
-fn mismatch(message: String) -> Error {
-    Error::new(Reason::InvalidArgument, message)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::Replicas;
+use crate::replicas::Replicas;
 use crate::runtime;
 
 /// A page is slow if it takes this long, and [`TIME_PER_RECORD`] more for each of its records.
@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_secs(10);
 pub(crate) struct SlowPages(Arc<Notify>);
 
 impl SlowPages {
-    pub(super) fn note_page(&self, records: usize, took: Duration) {
+    pub(in crate::replicas) fn note_page(&self, records: usize, took: Duration) {
         if took >= TIME_PER_PAGE + TIME_PER_RECORD * records as u32 {
             self.0.notify_one();
         }

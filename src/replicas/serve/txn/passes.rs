@@ -7,13 +7,13 @@ use rushkv_protocol::txn::Access;
 
 use super::Participant;
 use crate::budget::work::{Kind, Permit};
-use crate::error::{Result, invalid};
+use crate::error::{Result, invalid, refused};
 use crate::kv::Txn;
 use crate::kv::txn::snapshot::{Content, Open, Opened, Reading, Seen, Standing, Validity};
 use crate::kv::txn::{Evaluated, Report, Wanted, steps};
 use crate::raft::{Keyspace, KeyspaceView, Overlay};
 use crate::replicas::snapshots::Pinned;
-use crate::replicas::{Replica, costs, refused};
+use crate::replicas::{Replica, costs};
 use crate::request::Consistency;
 use crate::runtime;
 use crate::waits::Wait;

@@ -19,11 +19,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use super::problem::{Problem, kinds};
 use crate::disk::Unnamed;
 use crate::error::{Error, Reason, Result};
 use crate::kv::Write;
 use crate::limits::VALUE_BYTES_MAX;
+use crate::problem::{Problem, kinds};
 use crate::storage::{self, DataDir, Obstacle};
 
 /// After accepting writes of this total size, the node checks the free space again.
@@ -133,7 +133,7 @@ impl Disk {
         self.total_bytes.load(Ordering::Relaxed)
     }
 
-    pub(super) fn create_unnamed(&self) -> io::Result<Unnamed> {
+    pub(crate) fn create_unnamed(&self) -> io::Result<Unnamed> {
         self.data_dir.create_unnamed()
     }
 
@@ -236,7 +236,7 @@ impl Disk {
         self.exhausted.load(Ordering::Relaxed)
     }
 
-    pub(super) fn check_delete(&self) -> Result<()> {
+    pub(crate) fn check_delete(&self) -> Result<()> {
         if !self.is_exhausted() {
             return Ok(());
         }
@@ -253,7 +253,7 @@ impl Disk {
     }
 
     /// Rejects entries and snapshots from other nodes while less than half of the reserve is free.
-    pub(super) fn check_received(&self, bytes: usize) -> std::result::Result<(), String> {
+    pub(crate) fn check_received(&self, bytes: usize) -> std::result::Result<(), String> {
         self.count(bytes as u64);
         if !self.is_exhausted() {
             return Ok(());
@@ -266,7 +266,7 @@ impl Disk {
         ))
     }
 
-    pub(super) fn count(&self, bytes: u64) {
+    pub(crate) fn count(&self, bytes: u64) {
         if self.accepted_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= CHECK_BYTES {
             self.refresh();
         }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use prometheus::{Histogram, Registry};
 use tokio::time::Instant;
 
-use super::{Replicas, refused};
-use crate::error::Result;
+use crate::error::{Result, refused};
 use crate::registry::RegistryExt as _;
+use crate::replicas::Replicas;
 use crate::types::{GroupId, LogKey, PartitionId};
 
 /// Maximum time until an applied entry is covered by a checkpoint.

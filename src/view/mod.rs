@@ -1,6 +1,10 @@
 //! What this node knows about its cluster: its own membership, the latest state of group 0, and whether it may serve
 //! clients. The parts in `cluster` publish these here, and every part reads them. It knows nothing of partitions' replicas.
 
+pub mod clock;
+pub mod identity;
+pub mod local_member;
+
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -9,13 +13,12 @@ use bytes::Bytes;
 use rushkv_protocol::rpc::HAS_HINT;
 use tokio::sync::watch;
 
-use super::local_member::LocalMember;
-use super::problem::{Problem, kinds};
-use super::refused;
-use crate::error::{Error, Reason, Result, excerpt};
+use crate::error::{Error, Reason, Result, excerpt, refused};
 use crate::meta;
 use crate::placement::{self, RoutingTable};
+use crate::problem::{Problem, kinds};
 use crate::types::{Epoch, GroupId, NodeId, PartitionId};
+use local_member::LocalMember;
 
 /// How long to wait for this node to apply a change to group 0 that another node has already applied. Followers usually
 /// apply it after the next heartbeat.

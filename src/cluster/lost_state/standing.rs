@@ -13,15 +13,14 @@ use futures_util::future::join_all;
 use rushkv_protocol::address::canonical;
 use tokio::time::sleep;
 
-use super::Membership;
-use super::bootstrap::intent::{FENCE, JOINING};
-use crate::error::{Error, Reason, Result, excerpt};
+use crate::cluster::membership::Membership;
+use crate::cluster::membership::bootstrap::intent::{FENCE, JOINING};
+use crate::error::{Error, Reason, Result, excerpt, refused};
+use crate::problem::{Problem, kinds};
 use crate::proto::v1;
 use crate::raft::Role;
-use crate::replicas::local_member::LocalMember;
-use crate::replicas::problem::{Problem, kinds};
-use crate::replicas::refused;
 use crate::types::NodeId;
+use crate::view::local_member::LocalMember;
 use crate::{dev_build, meta};
 
 /// Interval between checks.
@@ -66,7 +65,7 @@ impl Membership {
 
     /// Sends `Hello` to the members that are out of contact, or to all of them. One report that this node was removed is
     /// sufficient, because members apply only committed entries of group 0.
-    pub(super) async fn ask_members(&self, me: &LocalMember, state: &meta::State, ask_all: bool) {
+    pub(in crate::cluster) async fn ask_members(&self, me: &LocalMember, state: &meta::State, ask_all: bool) {
         let group0 = me.meta.status();
         // A doubtful member is connected, but refuses the leader until it knows the addresses of the voters.
         let follows = |node| {
@@ -103,7 +102,7 @@ impl Membership {
 
     /// Fences this node if it has created its own cluster in the place of a member of the caller's cluster. Without a
     /// cluster and without peers, it turns to the caller's cluster instead, which rules out `cluster init`.
-    pub(super) async fn check_caller(&self, caller: &v1::PeerState) {
+    pub(in crate::cluster) async fn check_caller(&self, caller: &v1::PeerState) {
         let own = self.own_member();
         if self.view.local_member().is_none() && self.options.peers.is_empty() && expects(caller, &own) {
             let addresses = caller.members.iter().map(|member| member.address.clone());
@@ -185,7 +184,7 @@ impl Membership {
     }
 
     /// Checks that a command for one node has reached that node.
-    pub(super) fn check_own_name(&self, name: &str) -> Result<()> {
+    pub(in crate::cluster) fn check_own_name(&self, name: &str) -> Result<()> {
         if name == self.view.name() {
             return Ok(());
         }
@@ -201,7 +200,7 @@ impl Membership {
     }
 
     /// Returns whether the node with this disk id was removed from this node's cluster.
-    pub(super) fn has_removed(&self, disk_id: &str) -> bool {
+    pub(in crate::cluster) fn has_removed(&self, disk_id: &str) -> bool {
         self.view.cluster().is_some_and(|cluster| has_removed(&cluster.state, disk_id))
     }
 }
@@ -236,7 +235,7 @@ fn expects(caller: &v1::PeerState, node: &v1::Member) -> bool {
 }
 
 /// Returns whether the node with this disk id used to be a member and was removed.
-pub(super) fn has_removed(state: &meta::State, disk_id: &str) -> bool {
+pub(in crate::cluster) fn has_removed(state: &meta::State, disk_id: &str) -> bool {
     !disk_id.is_empty() && state.removed.values().any(|former| former.disk_id == disk_id)
 }
 

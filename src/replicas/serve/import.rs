@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::txn::demand;
-use super::{Replica, Replicas};
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Import};
 use crate::raft::{Needs, Overlay};
+use crate::replicas::serve::txn::demand;
+use crate::replicas::{Replica, Replicas};
 use crate::types::PartitionId;
 
 impl Replicas {

@@ -1,10 +1,10 @@
 //! Describes a partition that this node leads, for backups and restores.
 
-use super::Replicas;
 use crate::error::Result;
 use crate::kv;
 use crate::proto::v1::PartitionState;
 use crate::raft::KeyspaceView;
+use crate::replicas::Replicas;
 use crate::request::{Consistency, Deadline};
 use crate::types::PartitionId;
 

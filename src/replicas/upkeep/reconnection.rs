@@ -6,7 +6,7 @@ use std::sync::Weak;
 
 use tokio::sync::watch;
 
-use super::Replicas;
+use crate::replicas::Replicas;
 use crate::transport::ConnectionCounts;
 use crate::types::NodeId;
 

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::identity::Identity;
 use crate::meta;
 use crate::proto::v1::Bootstrap;
 use crate::raft::{self, Group};
 use crate::types::NodeId;
+use crate::view::identity::Identity;
 
 /// This node as a member of its cluster.
 #[derive(Debug)]

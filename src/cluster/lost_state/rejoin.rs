@@ -6,19 +6,18 @@
 
 use rushkv_protocol::rpc::HAS_HINT;
 
-use super::Membership;
-use super::bootstrap::intent::JOINING;
-use super::bootstrap::standalone::Dissolution;
-use crate::error::{Error, Reason, Result};
+use crate::cluster::membership::Membership;
+use crate::cluster::membership::bootstrap::intent::JOINING;
+use crate::cluster::membership::bootstrap::standalone::Dissolution;
+use crate::error::{Error, Reason, Result, refused};
 use crate::hint::REJOIN;
 use crate::meta::{Actor, JoinTarget};
+use crate::problem::{Problem, kinds};
 use crate::proto::v1;
-use crate::replicas::problem::{Problem, kinds};
-use crate::replicas::refused;
 
 impl Membership {
     /// Stops serving clients, because this member has reported that the node was removed.
-    pub(super) fn note_removal(&self, reporter: &v1::PeerState) {
+    pub(in crate::cluster) fn note_removal(&self, reporter: &v1::PeerState) {
         let addresses = reporter.members.iter().map(|member| member.address.clone()).collect();
         if self.removed_from.set(JoinTarget { cluster_id: reporter.cluster_id.clone(), addresses }).is_ok() {
             let name = self.view.name();

@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use tokio::time::{sleep, timeout};
 
-use super::Replicas;
 use crate::raft::{self, Class, Route};
+use crate::replicas::Replicas;
 use crate::{meta, runtime};
 
 /// A node that is killed forgets at most this much of what it has witnessed.

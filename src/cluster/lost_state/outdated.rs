@@ -10,11 +10,11 @@ use rushkv_protocol::address::canonical;
 use rushkv_protocol::rpc::HAS_HINT;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Membership;
+use crate::cluster::membership::Membership;
 use crate::error::{Error, Reason, Result, excerpt};
+use crate::problem::{Problem, kinds};
 use crate::proto::v1;
 use crate::raft::Group;
-use crate::replicas::problem::{Problem, kinds};
 use crate::request::Deadline;
 use crate::types::NodeId;
 
@@ -33,7 +33,7 @@ pub(crate) async fn run(membership: Weak<Membership>) {
 
 impl Membership {
     /// Stops serving clients and peers while the node is isolated, or its metadata is contradicted.
-    pub(super) fn publish_isolation(&self) {
+    pub(in crate::cluster) fn publish_isolation(&self) {
         if self.view.exclusion().is_none()
             && let Some(problem) = self.isolation()
         {
@@ -75,12 +75,12 @@ impl Membership {
     }
 
     /// Returns whether a node is an outdated copy of a member, whose word does not count (invariant 32).
-    pub(super) fn is_copy(&self, other: &v1::PeerState) -> bool {
+    pub(in crate::cluster) fn is_copy(&self, other: &v1::PeerState) -> bool {
         self.number_of(other).is_some_and(|number| !self.replicas.lineage.is_current(number, &other.greeting))
     }
 
     /// Learns from a response to `Hello` whether this node is outdated.
-    pub(super) fn learn_lineage(&self, other: &v1::PeerState) {
+    pub(in crate::cluster) fn learn_lineage(&self, other: &v1::PeerState) {
         if let Some(number) = self.number_of(other) {
             self.replicas.lineage.responded(number, &other.greeting);
         }
@@ -88,7 +88,7 @@ impl Membership {
 
     /// Asks the members whether this node is outdated, if the handshakes would come too late: a node with a new address
     /// announces it, and a sole voter serves without any connection.
-    pub(super) async fn ask_witnesses(&self) {
+    pub(in crate::cluster) async fn ask_witnesses(&self) {
         let Some(me) = self.view.local_member() else { return };
         let state = me.state.borrow().clone();
         let Some(recorded) = state.members.get(&me.number()) else { return };

@@ -7,7 +7,7 @@
 mod passes;
 mod reads;
 
-pub(super) use reads::Cleared;
+pub(in crate::replicas) use reads::Cleared;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,9 +17,9 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{Replica, Replicas};
 use crate::budget::Call;
 use crate::budget::work::Kind;
+use crate::replicas::{Replica, Replicas};
 
 use crate::error::{Error, Reason, Result};
 use crate::kv::txn::steps::{self, Answer, Conclusion, Context, Decide, Others, Planned, Prepare, Step};

@@ -5,7 +5,6 @@ pub mod kinds;
 
 use std::fmt;
 
-use crate::budget::fair_share::{Pools, Shortage};
 use crate::proto::v1;
 use crate::types::PartitionId;
 use kinds::Kind;
@@ -20,21 +19,6 @@ pub struct Problem {
     pub fix: Option<String>,
     /// The affected partitions, if the problem concerns specific ones.
     pub partitions: Vec<PartitionId>,
-}
-
-/// Finds the problems of the gRPC port, which only the server knows.
-pub trait ProblemSource: fmt::Debug + Send + Sync {
-    fn problems(&self) -> Vec<Problem>;
-}
-
-impl ProblemSource for Pools {
-    fn problems(&self) -> Vec<Problem> {
-        let problem = |Shortage { message, fix }| match fix {
-            Some(fix) => Problem::new(kinds::POOL_EXHAUSTED, message).with_fix(fix),
-            None => Problem::new(kinds::POOL_EXHAUSTED, message),
-        };
-        self.shortages().into_iter().map(problem).collect()
-    }
 }
 
 impl Problem {
@@ -122,7 +106,7 @@ mod tests {
 
     #[test]
     fn each_kind_has_a_runbook() {
-        let runbooks = include_str!("../../../docs/operations/monitoring.md");
+        let runbooks = include_str!("../../docs/operations/monitoring.md");
         let reasons = include_str!("kinds.rs").split("    reason: \"").skip(1);
         for reason in reasons.filter_map(|rest| rest.split('"').next()) {
             // Only /readyz reports that a node is leaving.

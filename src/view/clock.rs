@@ -1,8 +1,8 @@
 //! Detects wrong system clocks, and limits their effect: tokens expire according to the clock of the node that checks
 //! them.
 
-use super::problem::{Problem, kinds};
 use crate::meta::{BackupCommand, Command, UserChange};
+use crate::problem::{Problem, kinds};
 use crate::proto::v1;
 use crate::runtime::unix_ms;
 
@@ -25,7 +25,7 @@ pub(crate) fn difference(mut clocks: [(&str, u64); 2]) -> Option<v1::Problem> {
 
 /// Sets the times in a command of group 0 to `now`, and shifts the expiry times of tokens accordingly. The leader of
 /// group 0 does this, so that the times don't depend on the clock of the node that received the call.
-pub(super) fn set_time(command: &mut Command, now: u64) {
+pub(crate) fn set_time(command: &mut Command, now: u64) {
     let change = match command {
         Command::Audited { entry, command } => {
             entry.at = now;

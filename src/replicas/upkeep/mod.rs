@@ -1,0 +1,5 @@
+//! What the replicas of a node need done in the background. `src/jobs.rs` starts it.
+
+pub mod checkpoints;
+pub mod old_values;
+pub mod reconnection;
