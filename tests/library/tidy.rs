@@ -198,6 +198,7 @@ const OWNED: &[&str] = &[
     "std::time::Instant",
     "std::time::{Duration, Instant}",
     "SystemTime",
+    "clock_gettime",
     "tokio::spawn",
     "tokio::task::spawn",
     "thread::",
@@ -232,6 +233,7 @@ const SIMULATED: &[(&str, &[(&str, &str)])] = &[
     ("fair_limit", &[]),
     ("supervisor", &[]),
     ("version", &[]),
+    ("waits", &[("crates/base/src/waits.rs", "reads a cheaper clock outside the simulation")]),
     ("request", &[]),
     ("problem", &[]),
     (
@@ -286,7 +288,6 @@ const NOT_SIMULATED: &[(&str, &str)] = &[
     ("hint", "formats messages"),
     ("proto", "only contains messages"),
     ("metrics", "is never read by the server"),
-    ("waits", "only explains slow calls"),
     ("traffic", "counts calls at the entry point"),
     ("registry", "creates metrics"),
     ("tls", "uses sockets; the simulation has its own network"),

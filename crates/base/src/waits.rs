@@ -1,4 +1,5 @@
-//! Adds up what a call waits for, so that a slow one can be explained. No decision depends on these times.
+//! Adds up what a call waits for, so that a slow one can be explained. The patience of a Prepare depends on these times, so
+//! a simulation replaces their clock.
 
 use std::ops::Deref;
 use std::sync::atomic::Ordering::Relaxed;
@@ -27,6 +28,10 @@ pub struct Stopwatch(u32);
 impl Stopwatch {
     #[inline]
     pub fn start() -> Stopwatch {
+        #[cfg(feature = "testing")]
+        if crate::runtime::is_simulated() {
+            return Stopwatch(crate::runtime::unix_ms() as u32);
+        }
         let now = clock_gettime(ClockId::Monotonic);
         Stopwatch((now.tv_sec as u32).wrapping_mul(1000).wrapping_add(now.tv_nsec as u32 / 1_000_000))
     }
