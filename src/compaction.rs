@@ -8,11 +8,13 @@ use rushkv_protocol::backoff::Backoff;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
+use crate::budget::Call;
 use crate::budget::disk_space::DiskSpace;
 use crate::cluster::audit::Audit;
 use crate::error::Result;
 use crate::meta::Actor;
-use crate::peer::{NodeRequest, PeerRequest};
+use crate::peer;
+use crate::peer::handlers;
 use crate::registry::RegistryExt as _;
 use crate::replicas::{Local, Replicas};
 use crate::request::Deadline;
@@ -192,6 +194,13 @@ pub(crate) async fn run(compaction: Weak<Compaction>, seconds: Histogram) {
     }
 }
 
+handlers! { Compaction as compaction, call:
+    peer::Compact {} => {
+        compaction.compaction_requested.notify_one();
+        Ok(())
+    },
+}
+
 impl Compaction {
     /// Starts a compaction on the node with this name.
     ///
@@ -202,18 +211,7 @@ impl Compaction {
         let number = self.view.member_number(name)?;
         // Don't wait for the entry: a full disk may keep group 0 from accepting it until the compaction has freed space.
         self.audit.record(by, format!("node compact {name}"));
-        match self.view.local_member().is_some_and(|local_member| local_member.number() == number) {
-            true => self.request(),
-            false => {
-                self.router.peers.ask::<()>(number, PeerRequest::Node(NodeRequest::Compact), deadline).await?
-            }
-        }
-        Ok(())
-    }
-
-    /// Starts a compaction on this node.
-    pub fn request(&self) {
-        self.compaction_requested.notify_one();
+        self.router.peers.call(self, number, peer::Compact {}, &Call::internal(deadline)).await
     }
 
     /// Measures the engine's files, and updates the disk statistics with the result.

@@ -30,6 +30,11 @@ impl Allowance {
         Allowance(u32::try_from(bytes).unwrap_or(u32::MAX))
     }
 
+    /// Returns whether this is more than any first attempt gets.
+    pub fn is_large(self) -> bool {
+        self.0 as usize > BYTES_MAX
+    }
+
     /// # Errors
     /// Returns [`Reason::TooLarge`] with the size, if a response of `bytes` is not allowed.
     pub fn check(self, bytes: usize) -> Result<()> {

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::UserHash;
 use crate::error::{Error, Reason, Result};
 use crate::limits::{FORWARDED_CALLS_MAX, FORWARDED_STREAMS_MAX};
-use crate::types::{NodeId, PartitionId};
+use crate::types::{GroupId, NodeId, PartitionId};
 
 /// Number of calls that a partition may always have in flight. A batch counts once for each of its partitions, so a few
 /// batches can reach the total limit although no partition is stuck. The excess calls then wait for a stream.
@@ -28,8 +28,11 @@ pub enum Lane {
     SingleKey,
     /// Calls for several keys. Each has an HTTP/2 stream of its own.
     Batch,
-    /// Steps of transactions. They have a connection of their own, because their transactions can occupy the other one.
+    /// Steps of transactions. They share a pipeline on a connection of their own, because their transactions can occupy the
+    /// other one.
     Step,
+    /// Steps with large answers, or that have to end with their caller. Each has a stream on the connection for steps.
+    LongStep,
 }
 
 impl Lane {
@@ -37,7 +40,7 @@ impl Lane {
         match self {
             Lane::SingleKey => FORWARDED_CALLS_MAX,
             // A user's queue gets half of the streams.
-            Lane::Batch | Lane::Step => FORWARDED_STREAMS_MAX / 2,
+            Lane::Batch | Lane::Step | Lane::LongStep => FORWARDED_STREAMS_MAX / 2,
         }
     }
 }
@@ -67,13 +70,8 @@ impl ForwardLimit {
     ///
     /// # Errors
     /// Returns [`Reason::Overloaded`] if too many calls to the partition are in flight.
-    pub fn reserve(
-        &self,
-        node: NodeId,
-        lane: Lane,
-        partition: PartitionId,
-        user: UserHash,
-    ) -> Result<Forward<'_>> {
+    pub fn reserve(&self, node: NodeId, lane: Lane, group: GroupId, user: UserHash) -> Result<Forward<'_>> {
+        let partition = group.partition().unwrap_or_default();
         let to = (node, lane);
         let mut all = self.lock();
         let calls = all.entry(to).or_default();
@@ -123,18 +121,18 @@ mod tests {
     fn a_stuck_partition_leaves_half_of_the_calls_to_others() {
         let limit = ForwardLimit::default();
         let fill = |node, lane, partition| -> Vec<Forward> {
-            let reserve = || limit.reserve(NodeId(node), lane, PartitionId(partition), 0).ok();
+            let reserve = || limit.reserve(NodeId(node), lane, PartitionId(partition).group(), 0).ok();
             std::iter::from_fn(reserve).collect()
         };
         let stuck = fill(2, Lane::SingleKey, 1);
         assert_eq!(stuck.len(), FORWARDED_CALLS_MAX / 2);
-        let error = limit.reserve(NodeId(2), Lane::SingleKey, PartitionId(1), 0).unwrap_err();
+        let error = limit.reserve(NodeId(2), Lane::SingleKey, PartitionId(1).group(), 0).unwrap_err();
         assert_eq!((error.reason, error.happened()), (Reason::Overloaded, Happened::No));
         let other = fill(2, Lane::SingleKey, 3);
         assert_eq!(other.len(), FORWARDED_CALLS_MAX / 4);
         assert_eq!(fill(3, Lane::SingleKey, 1).len(), FORWARDED_CALLS_MAX / 2, "each node has its own limit");
         assert_eq!(fill(2, Lane::Batch, 1).len(), FORWARDED_STREAMS_MAX / 4);
-        let of_other_user = || limit.reserve(NodeId(2), Lane::SingleKey, PartitionId(1), 7).ok();
+        let of_other_user = || limit.reserve(NodeId(2), Lane::SingleKey, PartitionId(1).group(), 7).ok();
         assert_eq!(Vec::from_iter(std::iter::from_fn(of_other_user)).len(), USER_CALLS_MIN);
         drop((stuck, other));
         assert_eq!(fill(2, Lane::SingleKey, 3).len(), FORWARDED_CALLS_MAX / 2);

@@ -81,7 +81,7 @@ impl ClusterSettings {
                 "cluster.name has no effect: the cluster exists already"
             );
         }
-        let number = self.view.local_member().map(|local_member| local_member.number());
+        let number = self.view.own_number();
         let weight = number.and_then(|number| state.weights.get(&number).copied());
         if let Some(actual) = weight.filter(|actual| *actual != self.weight) {
             tracing::warn!(

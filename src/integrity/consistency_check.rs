@@ -17,15 +17,13 @@ use super::quorum::{self, Agreement, others_agree};
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Verdict};
-use crate::peer::{NodeRequest, PeerRequest};
+use crate::peer;
 use crate::proto::v1;
 use crate::raft::Role;
 use crate::registry::RegistryExt as _;
 use crate::replicas::Replica;
 use crate::replicas::serve::errors::suspect_error;
 use crate::request::Deadline;
-use crate::router::Target;
-use crate::transport::Kind;
 use crate::types::{PartitionId, ReplicaId};
 
 /// Pause between checks of a partition that receives writes.
@@ -176,19 +174,7 @@ impl Integrity {
     }
 
     async fn compare_routed(&self, partition: PartitionId, call: &Call) -> Result<v1::Comparison> {
-        let attempt = |target| async move {
-            match target {
-                Target::Local => self.compare_local(partition, call.deadline).await,
-                Target::Remote(node) => {
-                    self.router
-                        .peers
-                        .call(node, &PeerRequest::Node(NodeRequest::Compare(partition)), call)
-                        .await
-                }
-            }
-        };
-        // This call can be retried like a read, because an additional `ComputeHash` does no harm.
-        self.router.leaders.call_leader(partition.group(), Kind::Read, call, attempt, &mut None).await
+        self.router.leaders.call(self, peer::Compare { partition }, call).await.result
     }
 
     /// Compares the replicas of a partition that this node leads, and writes the verdict to the log.
@@ -230,8 +216,8 @@ impl Integrity {
                 true if replica.group.is_suspect() => Err(suspect_error(partition)),
                 true => Ok(own),
                 false => {
-                    let request = NodeRequest::HashAt { partition, replica: *member, index: check_index };
-                    self.router.peers.ask(member.node(), PeerRequest::Node(request), hash_deadline).await
+                    let request = peer::HashAt { partition, replica: *member, index: check_index };
+                    self.router.peers.ask(member.node(), request, hash_deadline).await
                 }
             };
             (*member, response)

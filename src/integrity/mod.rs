@@ -9,7 +9,10 @@ pub mod scrub;
 
 use std::sync::Arc;
 
+use crate::budget::Call;
 use crate::cluster::settings::ClusterSettings;
+use crate::error::Result;
+use crate::peer::{self, handlers};
 use crate::replicas::{Local, Replicas};
 use crate::router::Router;
 use crate::storage::DataDir;
@@ -46,4 +49,12 @@ impl Integrity {
             check_metrics,
         })
     }
+}
+
+handlers! { Integrity as integrity, call:
+    peer::Compare { partition } => integrity.compare_local(partition, call.deadline).await,
+    peer::Scrub {} => {
+        integrity.replicas.scrub_requests.all();
+        Ok(())
+    },
 }

@@ -12,17 +12,17 @@ use prometheus::{IntCounter, IntGauge, Registry};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Integrity;
+use crate::budget::Call;
 use crate::error::Result;
 use crate::hint::SAVE_LAST_COPY;
 use crate::kv::{self, StateError};
 use crate::meta::Setting;
-use crate::peer::{NodeRequest, PeerRequest};
+use crate::peer;
 use crate::proto::v1;
 use crate::raft::Keyspace;
 use crate::registry::RegistryExt as _;
 use crate::replicas::Replica;
 use crate::replicas::scrub_requests::PendingChecks;
-use crate::request::Deadline;
 use crate::storage;
 use crate::types::PartitionId;
 
@@ -233,19 +233,9 @@ impl Integrity {
     pub async fn scrub(&self) -> Result<v1::ScrubResponse> {
         let _call = self.router.leaders.enter()?;
         let state = self.view.require_cluster()?;
-        let me = self.view.local_member().map(|local_member| local_member.number());
-        let deadline: Deadline = Instant::now() + REQUEST_TIMEOUT;
+        let call = &Call::internal(Instant::now() + REQUEST_TIMEOUT);
         let asked = state.state.members.iter().map(|(number, member)| async move {
-            if Some(*number) == me {
-                self.replicas.scrub_requests.all();
-                return None;
-            }
-            let failed = self
-                .router
-                .peers
-                .ask::<()>(*number, PeerRequest::Node(NodeRequest::Scrub), deadline)
-                .await
-                .err();
+            let failed = self.router.peers.call(self, *number, peer::Scrub {}, call).await.err();
             failed.map(|error| format!("{}: {}", member.name, error.message))
         });
         let unreachable: Vec<String> =

@@ -5,12 +5,11 @@
 //! the bootstrap. If it is empty, the node creates a single-node cluster, or contacts its peers ([`join`]).
 
 mod recover;
+mod requests;
 mod shutdown;
 
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -37,14 +36,12 @@ use crate::cluster::users::{self, UserDirectory};
 use crate::compaction::{self, Compaction};
 use crate::error::{Error, Reason, Result, refused};
 use crate::integrity::{Integrity, consistency_check, replace_replica, scrub};
+use crate::peer::Peers;
 use crate::peer::grpc::GrpcNetwork;
-use crate::peer::reply::Response as _;
-use crate::peer::{NodeRequest, Peers};
-use crate::proto::v1::{DescribeResponse, Fence};
+use crate::proto::v1::Fence;
 use crate::replicas::upkeep::{checkpoints, old_values, reconnection};
 use crate::replicas::{Foundation, Local, Replicas};
-use crate::request::Deadline;
-use crate::router::serve::{NodeHandler, PeerService};
+use crate::router::serve::PeerService;
 use crate::router::{Router, cluster_version, feed};
 use crate::storage::DataDir;
 use crate::supervisor::Supervisor;
@@ -245,36 +242,6 @@ impl Node {
         tasks.spawn(compaction::run(Arc::downgrade(&node.compaction), compaction_seconds));
         tasks.spawn(checkpoints::watch_log(Arc::downgrade(&node.replicas), node.replicas.wal.clone()));
         Ok(node)
-    }
-}
-
-impl NodeHandler for Node {
-    fn handle(&self, request: NodeRequest, deadline: Deadline) -> BoxFuture<'_, Result<Bytes>> {
-        Box::pin(async move {
-            Ok(match request {
-                NodeRequest::Describe => {
-                    let moves = self.changes.led_moves();
-                    let stuck_partitions = self.changes.stuck_partitions();
-                    DescribeResponse { moves, stuck_partitions, ..self.status.peer_describe()? }.into_wire()
-                }
-                NodeRequest::HashAt { partition, replica, index } => {
-                    self.integrity.hash_local(partition, replica, index, deadline).await?.into_wire()
-                }
-                NodeRequest::Compare(partition) => {
-                    self.integrity.compare_local(partition, deadline).await?.into_wire()
-                }
-                NodeRequest::Usage => self.quotas.report().into_wire(),
-                NodeRequest::Top => self.top.of_node().into_wire(),
-                NodeRequest::Scrub => {
-                    self.replicas.scrub_requests.all();
-                    Bytes::new()
-                }
-                NodeRequest::Compact => {
-                    self.compaction.request();
-                    Bytes::new()
-                }
-            })
-        })
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::Node;
@@ -19,15 +20,7 @@ impl Node {
     /// take over. After that, this node can stop without making clients wait for an election.
     pub async fn transfer_leaderships(&self, deadline: Deadline) {
         self.status.is_stopping.store(true, Ordering::Relaxed);
-        let local_member = self.view.local_member();
-        let replicas = self.replicas.all();
-        let meta = async {
-            if let Some(local_member) = &local_member {
-                transfer_leaderships(&local_member.meta, deadline).await;
-            }
-        };
-        let data = replicas.iter().map(|(_, replica)| transfer_leaderships(&replica.group, deadline));
-        tokio::join!(meta, futures_util::future::join_all(data));
+        join_all(self.replicas.groups().iter().map(|group| transfer_leaderships(group, deadline))).await;
     }
 
     /// Rejects new calls, waits for those in flight, checkpoints the engine and closes everything. If this takes longer
@@ -45,24 +38,16 @@ impl Node {
         // During a replay, the engine contains data from different points in time until every replica has been opened
         // again. If the node stops before that, don't mark the stop as clean: the next start has to repeat the replay,
         // and must not trust the engine's own records of what was applied.
-        let local_member = self.view.local_member();
-        let replicas = self.replicas.all();
+        let groups = self.replicas.groups();
         // Ignore unopened replicas of group 0. They belong to bootstraps that never completed, and are no longer used.
         let recovered = self.replicas.store.unopened().iter().all(|key| key.group == GroupId::META);
         // A replica that was still being opened has not been recovered either.
-        let recovered = recovered && {
-            let meta = local_member.as_ref().map(|local_member| local_member.meta.key());
-            let held: Vec<LogKey> =
-                replicas.iter().map(|(_, replica)| replica.group.key()).chain(meta).collect();
-            self.replicas.store.opened().iter().all(|key| held.contains(key))
-        };
+        let is_held = |key: &LogKey| groups.iter().any(|group| group.key() == *key);
+        let recovered = recovered && self.replicas.store.opened().iter().all(is_held);
         let whole = recovered || !self.replicas.store.is_replay();
         let stopping = async {
-            if let Some(local_member) = &local_member {
-                local_member.meta.shutdown().await;
-            }
-            for (_, replica) in &replicas {
-                replica.group.shutdown().await;
+            for group in &groups {
+                group.shutdown().await;
             }
             self.transport.shutdown();
         };

@@ -13,6 +13,7 @@ use crate::kv::txn::snapshot::Reading;
 use crate::kv::txn::steps::Step;
 use crate::meta::Login;
 use crate::runtime::unix_ms;
+use crate::transport::Kind;
 
 impl Peers {
     /// Checks that the user of a call still has the rights that the call was authorized with. Returns the revision of the
@@ -32,9 +33,10 @@ impl Peers {
         }
     }
 
-    /// Checks that this node has not been cut off from group 0 while the write of a user was waiting.
-    pub fn check_not_cut_off(&self, call: &Call) -> Result<()> {
-        let User::Client(Some(_)) = &call.user else { return Ok(()) };
+    /// Checks the rights of a call before an attempt. A write also fails if this node has been cut off from group 0 meanwhile.
+    pub fn check_rights(&self, kind: Kind, call: &Call) -> Result<()> {
+        self.authorize_again(call)?;
+        let (User::Client(Some(_)), Kind::Write) = (&call.user, kind) else { return Ok(()) };
         self.tokens.borrow().cut_off.as_ref().map_or(Ok(()), |why| Err(Error::new(Reason::Unavailable, why)))
     }
 
@@ -42,11 +44,11 @@ impl Peers {
     pub(super) fn users_revision_for(&self, request: &PeerRequest, call: &Call) -> Result<u64> {
         match (self.authorize_again(call)?, request) {
             // The changes go to many users, whose streams end when this node learns that it lacks a revocation.
-            (0, PeerRequest::Feed(_) | PeerRequest::State { .. }) => {
-                Ok(self.tokens.borrow().users().revision)
-            }
+            (0, PeerRequest::Feed(_) | PeerRequest::State(_)) => Ok(self.tokens.borrow().users().revision),
             // A cut contains this node's copy of the users.
-            (0, PeerRequest::Step { step: Step::Open(open), .. }) if open.reading == Reading::State => {
+            (0, PeerRequest::Step(super::Step { step: Step::Open(open), .. }))
+                if open.reading == Reading::State =>
+            {
                 Ok(self.tokens.borrow().users().revision)
             }
             (revision, _) => Ok(revision),

@@ -1,4 +1,5 @@
-//! Carries requests over gRPC. Clients' calls for single keys share a pipeline, and all others have a stream of their own.
+//! Carries requests over gRPC. Clients' calls for single keys and the steps of transactions share pipelines. All others
+//! have a stream of their own, which costs about as much as a get.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,11 +70,11 @@ impl Network for GrpcNetwork {
             }
             let traffic = match (&call.user, lane) {
                 (User::Node, _) => Traffic::Own,
-                (_, Lane::Step) => Traffic::Steps,
+                (_, Lane::Step | Lane::LongStep) => Traffic::Steps,
                 (_, Lane::SingleKey | Lane::Batch) => Traffic::Calls,
             };
-            if (traffic, lane) == (Traffic::Calls, Lane::SingleKey)
-                && let Some(pending) = self.transport.forward(node, &request, timeout_of(call))
+            if matches!((traffic, lane), (Traffic::Calls, Lane::SingleKey) | (_, Lane::Step))
+                && let Some(pending) = self.transport.forward(node, traffic, &request, timeout_of(call))
                 && let Some(result) = pending.response(kind, SEND_TIMEOUT, call.deadline).await
             {
                 return result.map_err(|failed| failed.error);

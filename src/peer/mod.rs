@@ -1,4 +1,4 @@
-//! Calls another member: [`Peers::call`] sends a [`PeerRequest`], and `router/serve.rs` receives it.
+//! Runs a [`Request`] on a member: [`Peers::call`] sends it, and `router/serve.rs` receives it.
 //!
 //! This module makes single attempts. The router chooses the node, and decides whether to try again. Raft has its
 //! own connections, and `cluster/membership/` has the calls to addresses that may not belong to members.
@@ -20,11 +20,10 @@ use tokio::time::Instant;
 
 use crate::budget::Call;
 use crate::budget::allowance::{Allowance, Allowances};
-use crate::budget::forward_limit::ForwardLimit;
+use crate::budget::forward_limit::{ForwardLimit, Lane};
 use crate::codec::encode;
 use crate::error::{Error, Reason, Refusal, Result};
-use crate::kv::txn::locked_error;
-use crate::kv::txn::steps::Step;
+use crate::kv::txn::{locked_error, steps};
 use crate::meta::TokenIndex;
 use crate::proto::v1;
 use crate::replicas::Local;
@@ -34,7 +33,30 @@ use crate::types::NodeId;
 use crate::view::ClusterView;
 use crate::waits::{Stopwatch, Wait, Waits};
 use reply::{Response, from_reply};
-pub use request::{Header, NodeRequest, PeerRequest, Properties, Records, Shutdown};
+pub use request::*;
+
+/// The part of a node that runs a request, for the node itself and for others.
+pub trait Handler<R: Request>: Sync {
+    fn run(&self, request: R, call: &Call) -> impl Future<Output = Result<R::Response>> + Send;
+}
+
+/// Implements [`Handler`] for a part: each arm takes a request apart, and returns its response.
+macro_rules! handlers {
+    ($part:ty as $this:ident, $call:ident: $(peer::$request:ident { $($field:ident),* } => $response:expr,)*) => {$(
+        impl peer::Handler<peer::$request> for $part {
+            #[allow(unused_variables)] // not each handler needs the call
+            async fn run(
+                &self,
+                peer::$request { $($field),* }: peer::$request,
+                $call: &Call,
+            ) -> Result<<peer::$request as peer::Request>::Response> {
+                let $this = self;
+                $response
+            }
+        }
+    )*};
+}
+pub(crate) use handlers;
 
 /// Carries encoded requests. A node has gRPC behind it, and the simulation has its own network.
 pub trait Network: std::fmt::Debug + Send + Sync {
@@ -102,64 +124,82 @@ impl Peers {
         self.network.impairments()
     }
 
-    /// Sends a request within the rights and the limits of `call`. `T` is the type that the request's variant names.
+    /// Runs a request on a node. If that is this node, `here` runs it, and nothing is encoded.
+    pub async fn call<R: Request>(
+        &self,
+        here: &impl Handler<R>,
+        node: NodeId,
+        request: R,
+        call: &Call,
+    ) -> Result<R::Response> {
+        match self.view.own_number() == Some(node) {
+            true => here.run(request, call).await,
+            false => self.send(node, request, call).await,
+        }
+    }
+
+    /// Sends a request of this node itself to another one.
+    pub async fn ask<R: Request>(&self, node: NodeId, request: R, deadline: Deadline) -> Result<R::Response> {
+        self.send(node, request, &Call::internal(deadline)).await
+    }
+
+    /// Sends a request to another node, within the rights and the limits of `call`.
     ///
     /// # Errors
     /// Returns [`Reason::ClusterRefused`], and sends nothing, if the cluster version does not allow the request yet.
-    pub async fn call<T: Response>(&self, node: NodeId, request: &PeerRequest, call: &Call) -> Result<T> {
-        let (needed, version) = (request.needed_version(), self.view.cluster_version());
+    pub async fn send<R: Request>(&self, node: NodeId, request: R, call: &Call) -> Result<R::Response> {
+        let response: R::Response = self.send_with_allowance(node, &request.into_wire(), call).await?;
+        response.value_bytes().map_or(Ok(()), |bytes| call.reserve(bytes))?;
+        Ok(response)
+    }
+
+    async fn send_with_allowance<T: Response>(
+        &self,
+        node: NodeId,
+        request: &PeerRequest,
+        call: &Call,
+    ) -> Result<T> {
+        let properties = request.properties();
+        let (needed, version) = (properties.needed_version, self.view.cluster_version());
         if needed > version {
             let why = format!(
                 "the request needs cluster version {needed}, but the cluster is at version {version}"
             );
             return Err(Error::new(Reason::ClusterRefused, why));
         }
-        let properties = request.properties();
-        let send = |allowance| self.send(node, request, properties, allowance, call);
+        let send = |allowance| self.send_once(node, request, properties, allowance, call);
         let Records::Allowance(queue) = properties.records else {
             // The other node counts a page until it has been sent, and HTTP/2 limits what waits here.
             return send(Allowance::UNLIMITED).await;
         };
         match request {
             // The calls that hold the allowances may be waiting for this transaction's locks, so limit its wait.
-            PeerRequest::Step { step: Step::Prepare(prepare), .. } => {
+            PeerRequest::Step(Step { step: steps::Step::Prepare(prepare), .. }) => {
                 let waiting = call.until(Instant::now() + Duration::from_millis(prepare.patience_ms.into()));
                 self.step_allowances.call(queue, &waiting, send).await.map_err(|error| {
                     let has_waited = error.reason == Reason::Overloaded && Instant::now() >= waiting.deadline;
                     if has_waited { locked_error(error.message) } else { error }
                 })
             }
-            PeerRequest::Step { .. } => self.step_allowances.call(queue, call, send).await,
+            PeerRequest::Step(_) => self.step_allowances.call(queue, call, send).await,
             _ => self.allowances.call(queue, call, send).await,
         }
     }
 
-    /// Sends a request of this node itself.
-    pub async fn ask<T: Response>(
-        &self,
-        node: NodeId,
-        request: PeerRequest,
-        deadline: Deadline,
-    ) -> Result<T> {
-        self.call(node, &request, &Call::internal(deadline)).await
-    }
-
-    /// Requests a node's description of itself and of the partitions that it leads.
-    pub async fn describe(&self, node: NodeId, deadline: Deadline) -> Result<v1::DescribeResponse> {
-        self.ask(node, PeerRequest::Node(NodeRequest::Describe), deadline).await
-    }
-
-    async fn send<T: Response>(
+    async fn send_once<T: Response>(
         &self,
         node: NodeId,
         request: &PeerRequest,
-        properties: Properties,
+        mut properties: Properties,
         allowance: Allowance,
         call: &Call,
     ) -> Result<T> {
+        if properties.lane == Lane::Step && allowance.is_large() {
+            properties.lane = Lane::LongStep;
+        }
         let client = call.user.client();
         // The node's own requests are few, and must get through however many others are waiting.
-        let reserve = |user| self.forward_limit.reserve(node, properties.lane, properties.partition, user);
+        let reserve = |user| self.forward_limit.reserve(node, properties.lane, properties.group, user);
         let _forward = client.map(reserve).transpose()?;
         let users_revision = self.users_revision_for(request, call)?;
         let header = Header { cluster_id: self.view.cluster_id()?, users_revision, client, allowance };

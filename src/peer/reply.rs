@@ -19,18 +19,25 @@ use crate::request::{FeedResponse, ScanPage};
 use crate::types::PartitionId;
 use crate::waits::{Wait, Waits};
 
-/// What a handler returns. The variants of [`PeerRequest`](super::PeerRequest) name their types.
+/// What a handler returns. Each [`Request`](super::Request) names one such type.
 pub trait Response: Sized {
-    fn into_wire(self) -> Bytes;
+    /// # Errors
+    /// Returns an error that is part of the response, but has no encoding there.
+    fn into_wire(self) -> Result<Bytes>;
 
     fn from_wire(bytes: Bytes) -> Option<Self>;
+
+    /// Returns the size of the values that the receiver has to reserve, as a local handler does while it reads them.
+    fn value_bytes(&self) -> Option<usize> {
+        None
+    }
 }
 
 macro_rules! responses {
     ($encode:expr, $decode:expr; $($type:ty),*) => {$(
         impl Response for $type {
-            fn into_wire(self) -> Bytes {
-                $encode(&self).into()
+            fn into_wire(self) -> Result<Bytes> {
+                Ok($encode(&self).into())
             }
 
             fn from_wire(bytes: Bytes) -> Option<Self> {
@@ -42,14 +49,44 @@ macro_rules! responses {
 
 responses! {
     encode, |bytes: Bytes| decode("response", &bytes);
-    (), bool, u128, Bytes, kv::Outcome, Vec<Option<Record>>, Vec<PinnedRecord>, ScanPage, Answer, FeedResponse,
-    kv::feed::Read, Confirmed, UsageReport
+    (), bool, u128, Bytes, kv::Outcome, ScanPage, Answer, FeedResponse, kv::feed::Read, Confirmed, UsageReport
 }
 
 // These consist of messages of the public API, and keep their encoding.
 responses! {
     Message::encode_to_vec, Message::decode;
     v1::TxnResponse, v1::PartitionState, v1::DescribeResponse, v1::Comparison, v1::TopResponse
+}
+
+impl Response for Vec<PinnedRecord> {
+    fn into_wire(self) -> Result<Bytes> {
+        Ok(encode(&self))
+    }
+
+    fn from_wire(bytes: Bytes) -> Option<Self> {
+        decode("response", &bytes).ok()
+    }
+
+    fn value_bytes(&self) -> Option<usize> {
+        Some(self.iter().flatten().flatten().map(|record| record.value.len()).sum())
+    }
+}
+
+/// The result for each key of a read. Between nodes, one error fails them all.
+pub type Found = Vec<Result<Option<Record>>>;
+
+impl Response for Found {
+    fn into_wire(self) -> Result<Bytes> {
+        Ok(encode(&self.into_iter().collect::<Result<Vec<_>>>()?))
+    }
+
+    fn from_wire(bytes: Bytes) -> Option<Found> {
+        Some(decode::<Vec<_>>("response", &bytes).ok()?.into_iter().map(Ok).collect())
+    }
+
+    fn value_bytes(&self) -> Option<usize> {
+        Some(self.iter().flatten().flatten().map(|record| record.value.len()).sum())
+    }
 }
 
 #[derive(BorshSerialize, BorshDeserialize)]
@@ -96,12 +133,16 @@ pub fn with_waits(reply: v1::PeerReply, waits: &Waits) -> v1::PeerReply {
 /// # Errors
 /// Returns the error in the reply. If the reply is malformed, a write may have taken effect.
 pub fn from_reply<T: Response>(reply: v1::PeerReply) -> Result<T> {
-    let result = match reply.outcome {
-        Some(Outcome::Response(response)) => T::from_wire(response).map(Ok),
-        Some(Outcome::Error(error)) => decode_error(&error).map(Err),
-        Some(Outcome::Closed(_)) | None => None,
-    };
-    result.unwrap_or_else(|| Err(Error::new(Reason::Internal, "the response does not match the request")))
+    match reply.outcome {
+        Some(Outcome::Response(response)) => expected(T::from_wire(response)),
+        Some(Outcome::Error(error)) => Err(expected(decode_error(&error))?),
+        Some(Outcome::Closed(_)) | None => expected(None),
+    }
+}
+
+/// Returns a response, or an error if it was not of the type that its request names.
+pub fn expected<T>(response: Option<T>) -> Result<T> {
+    response.ok_or_else(|| Error::new(Reason::Internal, "the response does not match the request"))
 }
 
 fn decode_error(bytes: &[u8]) -> Option<Error> {

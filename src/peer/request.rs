@@ -1,7 +1,8 @@
-//! The requests between members. A new one takes a variant here, and a handler in `router/serve.rs`.
+//! The requests between members: each with its fields, the type of its response, and its [`Properties`]. A new one takes an
+//! entry here, and a [`Handler`](super::Handler) in `router/serve.rs`, or in `node/requests.rs` if it needs a part above the router.
 //!
-//! Variants and fields are encoded by their position, and consecutive releases have to understand each other. So add
-//! variants at the end, and give them a new cluster version in [`PeerRequest::needed_version`].
+//! Requests and fields are encoded by their position, and consecutive releases have to understand each other. So add an
+//! entry at the end of its list, and give it a new cluster version.
 
 use std::sync::Arc;
 
@@ -9,19 +10,25 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
 use rushkv_protocol::txn::Op;
 
+use super::reply::{Found, Response};
 use crate::budget::allowance::Allowance;
 use crate::budget::forward_limit::Lane;
 use crate::budget::{UserHash, work};
 use crate::error::Result;
+use crate::kv;
 use crate::kv::txn::snapshot::Reading;
-use crate::kv::txn::steps::Step;
-use crate::kv::{self, Txn, Write};
+use crate::kv::txn::steps;
 use crate::limits::{
     BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, PARTITIONS_MAX, bounded_list, check_key, check_size,
 };
 use crate::meta::Generations;
+use crate::proto::v1;
+use crate::replicas::Confirmed;
+use crate::replicas::quotas::UsageReport;
+use crate::replicas::snapshots::PinnedRecord;
 use crate::request::{
-    Attempt, BackfillRequest, Consistency, FeedRequest, KeepSnapshot, ScanQuery, SnapshotId,
+    Attempt, BackfillRequest, Consistency, FeedRequest, FeedResponse, KeepSnapshot, ScanPage, ScanQuery,
+    SnapshotId,
 };
 use crate::transport::Kind;
 use crate::types::{GroupId, PartitionId, ReplicaId};
@@ -38,97 +45,190 @@ pub struct Header {
     pub allowance: Allowance,
 }
 
-/// A request to the leader of a group, unless its variant says otherwise. It is never forwarded again.
-#[derive(Debug, Clone, PartialEq, BorshSerialize, BorshDeserialize)]
-pub enum PeerRequest {
-    /// Returns the `Outcome`.
-    Write {
-        partition: PartitionId,
-        write: Write,
-        attempt: Option<Attempt>,
-    },
-    /// Proposes an encoded command, and returns the encoded response.
-    Propose {
-        group: GroupId,
-        command: Bytes,
-        attempt: Option<Attempt>,
-    },
-    /// Returns an `Option<Record>` for as many keys as fit into a message. Any replica serves a stale read.
+/// A request that a node can run for itself, or for another member. It is never forwarded again.
+pub trait Request: Send {
+    type Response: Response + Send;
+
+    fn properties(&self) -> Properties;
+
+    fn into_wire(self) -> PeerRequest;
+}
+
+/// Defines a struct for each request, and an enum of them all, which gives them their positions.
+macro_rules! requests {
+    ($(#[$about:meta])* $list:ident: $(
+        $(#[$doc:meta])* $name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty),* } -> $response:ty
+        $properties:block
+    )*) => {
+        $(#[$about])*
+        #[derive(Debug, Clone, PartialEq, BorshSerialize, BorshDeserialize)]
+        pub enum $list {
+            $($name($name)),*
+        }
+
+        impl $list {
+            pub fn properties(&self) -> Properties {
+                match self {
+                    $(Self::$name(request) => request.properties()),*
+                }
+            }
+        }
+
+        $(
+            $(#[$doc])*
+            #[derive(Debug, Clone, PartialEq, BorshSerialize, BorshDeserialize)]
+            pub struct $name {
+                $($(#[$attribute])* pub $field: $type),*
+            }
+
+            impl Request for $name {
+                type Response = $response;
+
+                #[allow(unused_variables)] // most properties depend on few of the fields
+                fn properties(&self) -> Properties {
+                    let $name { $($field),* } = self;
+                    $properties
+                }
+
+                fn into_wire(self) -> PeerRequest {
+                    $list::$name(self).into()
+                }
+            }
+        )*
+    };
+}
+
+requests! {
+    /// The requests that the router and the replicas handle. They go to the leader of their group, unless they say otherwise.
+    PeerRequest:
+
+    Write { partition: PartitionId, write: kv::Write, attempt: Option<Attempt> } -> kv::Outcome {
+        Properties { kind: Kind::Write, ..for_keys(kv::needed_version(write), partition.group()) }
+    }
+
+    /// Proposes an encoded command, and returns the encoded response. The proposer has checked the version of the command.
+    Propose { group: GroupId, command: Bytes, attempt: Option<Attempt> } -> Bytes {
+        Properties { kind: Kind::Write, is_counted: *group != GroupId::META, ..read(FIRST_VERSION, *group) }
+    }
+
+    /// Reads as many keys as fit into a message. Any replica serves a stale read.
     Get {
         partition: PartitionId,
         #[borsh(deserialize_with = "bounded_list::<BATCH_OPERATIONS_MAX, _>")]
         keys: Vec<Bytes>,
-        consistency: Consistency,
-    },
-    /// Returns one `ScanPage` from these partitions, or from the node's pins of a snapshot.
-    Scan {
-        partitions: Generations,
-        query: Box<ScanQuery>,
-    },
-    /// Returns the `TxnResponse`.
-    Txn {
-        home: PartitionId,
-        txn: Arc<Txn>,
-        attempt: Option<Attempt>,
-    },
-    /// Runs a step of a transaction, and returns its `Answer`.
-    Step {
-        partition: PartitionId,
-        step: Step,
-    },
-    /// Returns a `FeedResponse`.
-    Feed(Box<FeedRequest>),
-    /// Returns a `Read` from the recent changes that any replica has in memory.
-    Backfill(BackfillRequest),
-    /// Returns the `PartitionState`.
-    State {
-        partition: PartitionId,
-        generation: u64,
-    },
-    /// Returns the `Confirmed` members of the group.
-    Membership(GroupId),
-    Node(NodeRequest),
+        consistency: Consistency
+    } -> Found {
+        let (lane, records) = match keys.len() {
+            1 => (Lane::SingleKey, Records::Allowance(work::Kind::Get)),
+            _ => (Lane::Batch, Records::Page),
+        };
+        Properties { lane, records, ..for_keys(FIRST_VERSION, partition.group()) }
+    }
+
+    /// Reads one page from these partitions, or from the node's pins of a snapshot.
+    Scan { partitions: Generations, query: Box<ScanQuery> } -> ScanPage {
+        let first = partitions.keys().next().copied().unwrap_or_default();
+        Properties { records: Records::Page, ..read(FIRST_VERSION, first.group()) }
+    }
+
+    Txn { home: PartitionId, txn: Arc<kv::Txn>, attempt: Option<Attempt> } -> v1::TxnResponse {
+        let kind = if txn.is_read_only() { Kind::Read } else { Kind::Write };
+        Properties { kind, records: records_of(txn), ..for_keys(kv::needed_version_of(txn), home.group()) }
+    }
+
+    /// Runs a step of a transaction. `router/txn/step.rs` names the answer to each.
+    Step { partition: PartitionId, step: steps::Step } -> steps::Answer {
+        of_step(step, partition.group())
+    }
+
+    Feed { request: Box<FeedRequest> } -> FeedResponse {
+        Properties { records: Records::Page, ..not_awaited(FIRST_VERSION, request.partition.group()) }
+    }
+
+    /// To any replica. Reads the recent changes that it has in memory.
+    Backfill { request: BackfillRequest } -> kv::feed::Read {
+        Properties { records: Records::Page, ..not_awaited(FIRST_VERSION, request.partition.group()) }
+    }
+
+    State { partition: PartitionId, generation: u64 } -> v1::PartitionState {
+        not_awaited(FIRST_VERSION, partition.group())
+    }
+
+    Membership { group: GroupId } -> Confirmed {
+        always_served(FIRST_VERSION)
+    }
+
+    /// Carries a request of the second list, which names the response.
+    Node { request: NodeRequest } -> () {
+        request.properties()
+    }
+
     /// To a node with pins of the snapshot. Returns whether it has all of them.
-    KeepSnapshot(KeepSnapshot),
-    /// To a node with pins of the snapshot. Returns a `PinnedRecord` for as many keys as fit into a message.
+    KeepPins { keep: KeepSnapshot } -> bool {
+        not_awaited(FIRST_VERSION, GroupId::META)
+    }
+
+    /// To a node with pins of the snapshot. Reads as many keys as fit into a message.
     GetPinned {
         id: SnapshotId,
         #[borsh(deserialize_with = "bounded_list::<BATCH_OPERATIONS_MAX, _>")]
-        keys: Vec<Bytes>,
-    },
+        keys: Vec<Bytes>
+    } -> Vec<PinnedRecord> {
+        Properties { records: Records::Page, ..read(FIRST_VERSION, GroupId::META) }
+    }
+
     /// To any node. Removes the pins of the snapshot with this number.
-    CloseSnapshot(u64),
+    RemovePins { number: u64 } -> () {
+        not_awaited(FIRST_VERSION, GroupId::META)
+    }
 }
 
-/// A request for the parts above the router. `node.rs` has the handlers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub enum NodeRequest {
-    /// Returns a `DescribeResponse`.
-    Describe,
+requests! {
+    /// The requests for the parts above the router. They go to any node, unless they say otherwise.
+    NodeRequest:
+
+    /// Describes the node, and the partitions that it leads.
+    Describe {} -> v1::DescribeResponse { always_served(FIRST_VERSION) }
+
     /// Returns the hash of a replica at a log index.
-    HashAt { partition: PartitionId, replica: ReplicaId, index: u64 },
-    /// Returns the `Comparison` of the replicas of a partition that the node leads.
-    Compare(PartitionId),
+    HashAt { partition: PartitionId, replica: ReplicaId, index: u64 } -> u128 { read(FIRST_VERSION, partition.group()) }
+
+    /// To the leader. It counts as a read, because a second comparison does no harm.
+    Compare { partition: PartitionId } -> v1::Comparison { read(FIRST_VERSION, partition.group()) }
+
     /// Starts a scrub.
-    Scrub,
+    Scrub {} -> () { read(FIRST_VERSION, GroupId::META) }
+
     /// Starts a compaction.
-    Compact,
-    /// Returns a `UsageReport`.
-    Usage,
-    /// Returns a `TopResponse` with the calls that the node has received.
-    Top,
+    Compact {} -> () { read(FIRST_VERSION, GroupId::META) }
+
+    Usage {} -> UsageReport { always_served(FIRST_VERSION) }
+
+    /// Describes the calls that the node has received.
+    Top {} -> v1::TopResponse { always_served(FIRST_VERSION) }
+}
+
+impl From<NodeRequest> for PeerRequest {
+    fn from(request: NodeRequest) -> PeerRequest {
+        PeerRequest::Node(Node { request })
+    }
 }
 
 /// How both nodes treat a request.
 #[derive(Debug, Clone, Copy)]
 pub struct Properties {
+    /// The lowest cluster version at which every member understands the request, and its sender the response.
+    pub needed_version: u32,
+    /// Whose leader the request goes to. A request that is about no partition names group 0.
+    pub group: GroupId,
     /// A `Write` must not be repeated after a lost response. Any request that is safe to repeat is a `Read`.
     pub kind: Kind,
-    /// With `partition`, the limit that a client's call counts towards while it waits for the response.
+    /// With `group`, the limit that a client's call counts towards while it waits for the response.
     pub lane: Lane,
-    pub partition: PartitionId,
     pub records: Records,
     pub shutdown: Shutdown,
+    /// Whether the metrics of routing count it as a read or a write of keys.
+    pub is_counted: bool,
 }
 
 /// What limits the records in a response.
@@ -152,114 +252,67 @@ pub enum Shutdown {
     Serves,
 }
 
+/// Returns the properties of a read without records. All others start from these.
+fn read(needed_version: u32, group: GroupId) -> Properties {
+    Properties {
+        needed_version,
+        group,
+        kind: Kind::Read,
+        lane: Lane::Batch,
+        records: Records::None,
+        shutdown: Shutdown::Waits,
+        is_counted: false,
+    }
+}
+
+fn for_keys(needed_version: u32, group: GroupId) -> Properties {
+    Properties { lane: Lane::SingleKey, is_counted: true, ..read(needed_version, group) }
+}
+
+fn not_awaited(needed_version: u32, group: GroupId) -> Properties {
+    Properties { shutdown: Shutdown::Refuses, ..read(needed_version, group) }
+}
+
+fn always_served(needed_version: u32) -> Properties {
+    Properties { shutdown: Shutdown::Serves, ..read(needed_version, GroupId::META) }
+}
+
+fn of_step(step: &steps::Step, group: GroupId) -> Properties {
+    use steps::Step::{Ask, Finish, Open, Poll, Prepare, Release, Validate};
+    // The calls that a shutdown waits for may need their locks released.
+    let plain = Properties { lane: Lane::Step, group, ..always_served(FIRST_VERSION) };
+    let with = |slice| Properties {
+        needed_version: kv::needed_version_of(slice),
+        records: records_of(slice),
+        ..plain
+    };
+    match step {
+        // A second Prepare would wait for the lock of the first, or commit again after its Finish.
+        Prepare(prepare) => Properties { kind: Kind::Write, ..with(&prepare.slice) },
+        Open(open) => match &open.reading {
+            Reading::Slice(slice) => with(slice),
+            // In a pipeline, it would continue without its caller, and could add a pin after its snapshot was closed.
+            Reading::Pin(_) | Reading::State => Properties { lane: Lane::LongStep, ..plain },
+        },
+        Finish(_) | Ask(_) | Validate(_) | Poll(_) | Release(_) => plain,
+    }
+}
+
+fn records_of(txn: &kv::Txn) -> Records {
+    if txn.then.iter().chain(&txn.otherwise).all(|op| matches!(op, Op::Write(_))) {
+        return Records::None;
+    }
+    Records::Allowance(if txn.is_read_only() { work::Kind::Get } else { work::Kind::Write })
+}
+
 impl PeerRequest {
-    pub fn properties(&self) -> Properties {
-        use Kind::{Read, Write};
-        use Lane::{Batch, SingleKey};
-        use Shutdown::{Refuses, Serves, Waits};
-        let row = |kind, lane, partition, records, shutdown| Properties {
-            kind,
-            lane,
-            partition,
-            records,
-            shutdown,
-        };
-        // For the requests that are about no partition.
-        let any = PartitionId(0);
-        match self {
-            Self::Write { partition, .. } => row(Write, SingleKey, *partition, Records::None, Waits),
-            Self::Propose { group, .. } => {
-                row(Write, Batch, group.partition().unwrap_or(any), Records::None, Waits)
-            }
-            Self::Get { partition, keys, .. } if keys.len() == 1 => {
-                row(Read, SingleKey, *partition, Records::Allowance(work::Kind::Get), Waits)
-            }
-            Self::Get { partition, .. } => row(Read, Batch, *partition, Records::Page, Waits),
-            Self::Scan { partitions, .. } => {
-                row(Read, Batch, partitions.keys().next().copied().unwrap_or(any), Records::Page, Waits)
-            }
-            Self::Txn { home, txn, .. } => {
-                row(if txn.is_read_only() { Read } else { Write }, SingleKey, *home, records_of(txn), Waits)
-            }
-            Self::Step { partition, step } => {
-                let (kind, records) = match step {
-                    // A second Prepare would wait for the lock of the first, or commit again after its Finish.
-                    Step::Prepare(prepare) => (Write, records_of(&prepare.slice)),
-                    Step::Open(open) => match &open.reading {
-                        Reading::Slice(slice) => (Read, records_of(slice)),
-                        Reading::Pin(_) | Reading::State => (Read, Records::None),
-                    },
-                    Step::Finish(_) | Step::Ask(_) | Step::Validate(_) | Step::Poll(_) | Step::Release(_) => {
-                        (Read, Records::None)
-                    }
-                };
-                // The calls that a shutdown waits for may need their locks released.
-                row(kind, Lane::Step, *partition, records, Serves)
-            }
-            Self::Feed(feed) => row(Read, Batch, feed.partition, Records::Page, Refuses),
-            Self::Backfill(backfill) => row(Read, Batch, backfill.partition, Records::Page, Refuses),
-            Self::State { partition, .. } => row(Read, Batch, *partition, Records::None, Refuses),
-            Self::GetPinned { .. } => row(Read, Batch, any, Records::Page, Waits),
-            Self::KeepSnapshot(_) | Self::CloseSnapshot(_) => row(Read, Batch, any, Records::None, Refuses),
-            Self::Membership(_)
-            | Self::Node(NodeRequest::Describe | NodeRequest::Usage | NodeRequest::Top) => {
-                row(Read, Batch, any, Records::None, Serves)
-            }
-            Self::Node(NodeRequest::HashAt { partition, .. } | NodeRequest::Compare(partition)) => {
-                row(Read, Batch, *partition, Records::None, Waits)
-            }
-            Self::Node(NodeRequest::Scrub | NodeRequest::Compact) => {
-                row(Read, Batch, any, Records::None, Waits)
-            }
-        }
-    }
-
-    /// Returns the lowest cluster version at which every member understands the request, and its sender the response.
-    /// [`Peers::call`](super::Peers::call) sends it only from then on.
-    pub fn needed_version(&self) -> u32 {
-        match self {
-            Self::Write { write, .. } => kv::needed_version(write),
-            Self::Txn { txn, .. } => kv::needed_version_of(txn),
-            Self::Step { step, .. } => match step {
-                Step::Prepare(prepare) => kv::needed_version_of(&prepare.slice),
-                Step::Open(open) => match &open.reading {
-                    Reading::Slice(slice) => kv::needed_version_of(slice),
-                    Reading::Pin(_) | Reading::State => FIRST_VERSION,
-                },
-                Step::Finish(_) | Step::Ask(_) | Step::Validate(_) | Step::Poll(_) | Step::Release(_) => {
-                    FIRST_VERSION
-                }
-            },
-            // The proposer has checked the version of the command before it encoded it.
-            Self::Propose { .. } => FIRST_VERSION,
-            Self::Get { .. }
-            | Self::Scan { .. }
-            | Self::Feed(_)
-            | Self::Backfill(_)
-            | Self::State { .. }
-            | Self::Membership(_)
-            | Self::KeepSnapshot(_)
-            | Self::GetPinned { .. }
-            | Self::CloseSnapshot(_)
-            | Self::Node(
-                NodeRequest::Describe
-                | NodeRequest::HashAt { .. }
-                | NodeRequest::Compare(_)
-                | NodeRequest::Scrub
-                | NodeRequest::Compact
-                | NodeRequest::Usage
-                | NodeRequest::Top,
-            ) => FIRST_VERSION,
-        }
-    }
-
     /// Checks the limits that the entry point checks for clients. The replicas check all writes and steps themselves.
     pub fn check(&self) -> Result<()> {
         match self {
-            Self::Get { keys, .. } | Self::GetPinned { keys, .. } => {
+            Self::Get(Get { keys, .. }) | Self::GetPinned(GetPinned { keys, .. }) => {
                 keys.iter().try_for_each(|key| check_key(key))
             }
-            Self::Scan { partitions, query } => {
+            Self::Scan(Scan { partitions, query }) => {
                 check_size("the scan has", partitions.len(), PARTITIONS_MAX as usize, "partitions")?;
                 // A bound may be the successor of a key, and thus one byte longer than the longest key.
                 for (subject, bound) in [("start is", &query.start), ("end is", &query.end)] {
@@ -267,24 +320,10 @@ impl PeerRequest {
                 }
                 Ok(())
             }
-            Self::Txn { txn, .. } => txn.check(),
-            Self::Write { .. }
-            | Self::Propose { .. }
-            | Self::Step { .. }
-            | Self::Feed(_)
-            | Self::Backfill(_)
-            | Self::State { .. }
-            | Self::KeepSnapshot(_)
-            | Self::CloseSnapshot(_)
-            | Self::Membership(_)
-            | Self::Node(_) => Ok(()),
+            Self::Txn(Txn { txn, .. }) => txn.check(),
+            Self::Write(_) | Self::Propose(_) | Self::Step(_) => Ok(()),
+            Self::Feed(_) | Self::Backfill(_) | Self::State(_) | Self::Membership(_) => Ok(()),
+            Self::Node(_) | Self::KeepPins(_) | Self::RemovePins(_) => Ok(()),
         }
     }
-}
-
-fn records_of(txn: &Txn) -> Records {
-    if txn.then.iter().chain(&txn.otherwise).all(|op| matches!(op, Op::Write(_))) {
-        return Records::None;
-    }
-    Records::Allowance(if txn.is_read_only() { work::Kind::Get } else { work::Kind::Write })
 }

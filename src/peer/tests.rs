@@ -17,7 +17,7 @@ use crate::types::{PartitionId, ReplicaId};
 
 /// Checks that a result arrives unchanged, and returns its reply.
 fn round_trip<T: Response + Clone + std::fmt::Debug>(result: Result<T>) -> Vec<u8> {
-    let reply = to_reply(1, result.clone().map(T::into_wire));
+    let reply = to_reply(1, result.clone().and_then(T::into_wire));
     assert_eq!(format!("{:?}", from_reply::<T>(reply.clone())), format!("{result:?}"));
     prost::Message::encode_to_vec(&reply)
 }
@@ -38,7 +38,7 @@ fn the_format_of_replies_never_changes() {
         round_trip(Ok(7u128)),
         round_trip(Ok(Bytes::from("reply"))),
         round_trip(Ok(outcome)),
-        round_trip(Ok(vec![None, Some(record.clone())])),
+        round_trip(Ok(vec![Ok(None), Ok(Some(record.clone()))])),
         round_trip(Ok(ScanPage { records: vec![("k".into(), record)], more: true })),
         round_trip(Ok(Answer::Fates(vec![None, Some(Fate::Commit { succeeded: true }), Some(Fate::Abort)]))),
         round_trip(Ok(Answer::Valid(false))),
@@ -135,11 +135,11 @@ async fn a_prepare_waits_no_longer_for_an_allowance_than_for_a_lock() {
     });
     let slice = Arc::new(Txn::default().then(Op::Get("k".into())));
     let prepare = Prepare { patience_ms: 10, ..Prepare::new(AttemptId::default(), PartitionId(0), slice) };
-    let request = PeerRequest::Step { partition: PartitionId(1), step: Step::Prepare(prepare) };
+    let request = Step { partition: PartitionId(1), step: steps::Step::Prepare(prepare) };
     let error = tokio::select! {
         biased;
         ended = keep_turn => panic!("{ended:?}"),
-        answer = peers.call::<Answer>(NodeId(2), &request, &call) => answer.unwrap_err(),
+        answer = peers.send(NodeId(2), request, &call) => answer.unwrap_err(),
     };
     assert!(is_locked_error(&error) && Instant::now() < call.deadline, "{error}");
     node.shutdown(call.deadline).await.unwrap();

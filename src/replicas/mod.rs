@@ -222,11 +222,8 @@ impl Replicas {
 
     async fn probe_loops(&self) -> Result<()> {
         let stopped = |error: &dyn std::fmt::Display| Error::new(Reason::Internal, error.to_string());
-        if let Some(local_member) = self.view.local_member() {
-            local_member.meta.probe().await.map_err(|error| stopped(&error))?;
-        }
-        for (_, replica) in self.all() {
-            replica.group.probe().await.map_err(|error| stopped(&error))?;
+        for group in self.groups() {
+            group.probe().await.map_err(|error| stopped(&error))?;
         }
         self.wal.probe(FSYNC_STALL_MAX).await.map_err(|error| stopped(&error))
     }
@@ -245,6 +242,14 @@ impl Replicas {
 
     pub(crate) fn replica(&self, partition: PartitionId) -> Option<Replica> {
         self.open.read().get(&partition).cloned()
+    }
+
+    /// Calls `look` with this node's replica of a group, if it has one. That is much cheaper than a clone.
+    pub(crate) fn with_group<T>(&self, id: GroupId, look: impl FnOnce(&raft::Group) -> T) -> Option<T> {
+        match id.partition() {
+            Some(partition) => Some(look(&self.replica(partition)?.group)),
+            None => Some(look(&self.view.local_member()?.meta)),
+        }
     }
 
     /// Lets an open replica receive calls and messages.
@@ -326,8 +331,7 @@ impl Replicas {
 
     /// Returns whether this instance of a group is in service, as a partition's replica or as that of group 0.
     fn is_in_service(&self, group: &raft::Group) -> bool {
-        self.view.local_member().is_some_and(|member| member.meta.is_same(group))
-            || self.open.read().values().any(|replica| replica.group.is_same(group))
+        self.with_group(group.key().group, |held| held.is_same(group)) == Some(true)
     }
 }
 
@@ -341,25 +345,15 @@ impl Inbox for Replicas {
         if class == Class::Probe {
             return Box::pin(std::future::ready(Ok(Bytes::new())));
         }
-        let GroupId(number) = route.group;
-        if route.group == GroupId::META
-            && let Some(local_member) = self.view.local_member()
-        {
-            return local_member.meta.receive(route, class, message);
-        }
-        if number > 0
-            && let Some(replica) = self.replica(PartitionId(number - 1))
-        {
+        let received = self.with_group(route.group, |group| {
             // Heartbeats and votes are not checked, because they need no disk space. Group 0 is exempt as well, because
             // it has to keep working and needs very little space.
-            if class != Class::Control
-                && let Err(why) = self.disk.check_received(message.len())
-            {
-                return Box::pin(std::future::ready(Err(why)));
+            if class != Class::Control && route.group != GroupId::META {
+                self.disk.check_received(message.len())?;
             }
-            return replica.group.receive(route, class, message);
-        }
-        let refusal = format!("node \"{}\" has no replica {}", self.view.name(), route);
-        Box::pin(std::future::ready(Err(refusal)))
+            Ok(group.receive(route, class, message))
+        });
+        let missing = || Err(format!("node \"{}\" has no replica {route}", self.view.name()));
+        received.unwrap_or_else(missing).unwrap_or_else(|why| Box::pin(std::future::ready(Err(why))))
     }
 }

@@ -5,42 +5,37 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::{Router, Target, missing_results};
+use super::Router;
+use super::leaders::Reached;
+use super::retry::{Retry, Rule};
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Outcome};
 use crate::limits::{CALL_BYTES, MESSAGE_BYTES_MAX};
+use crate::peer;
 use crate::request::{Consistency, RoutedBatch, WriteBatch};
-use crate::types::PartitionId;
+use crate::types::{NodeId, PartitionId};
 
 /// With more, the largest batch might never fit into the share of its connection.
 const CHARGED_PARTS_MAX: usize = 512;
-
-/// One partition's results in a call for several keys.
-struct PartitionResults<T> {
-    /// The positions of the partition's keys in the call.
-    positions: Vec<usize>,
-    /// The node that the request was sent to.
-    last_target: Option<Target>,
-    results: Result<Vec<Result<T>>>,
-}
 
 /// The results of a call for several keys, in the order of the keys.
 struct BatchResults<T> {
     /// `None` if the partition returned fewer results than requested.
     results: Vec<Option<Result<T>>>,
     /// The node that the request for the first key was sent to.
-    last_target: Option<Target>,
+    first_node: Option<NodeId>,
 }
 
 impl<T: Clone> BatchResults<T> {
     fn refused(error: Error, count: usize) -> BatchResults<T> {
-        BatchResults { results: vec![Some(Err(error)); count], last_target: None }
+        BatchResults { results: vec![Some(Err(error)); count], first_node: None }
     }
 
-    fn add(&mut self, PartitionResults { positions, last_target, results }: PartitionResults<T>) {
+    /// Adds the results of the keys at `positions`.
+    fn add(&mut self, positions: Vec<usize>, Reached { result: results, node }: Reached<Vec<Result<T>>>) {
         if positions.first() == Some(&0) {
-            self.last_target = last_target;
+            self.first_node = node;
         }
         let results = results.unwrap_or_else(|error| vec![Err(error); positions.len()]);
         for (position, result) in positions.into_iter().zip(results) {
@@ -54,17 +49,14 @@ impl Router {
     /// Also returns the leader of the first key's partition if the request was forwarded to it.
     pub async fn write_batch(&self, batch: WriteBatch, call: &Call) -> RoutedBatch<Outcome> {
         let keys: Vec<Bytes> = batch.ops.iter().map(|op| op.key.clone()).collect();
-        let written = async {
-            if let Some(newest) = batch.ops.iter().max_by_key(|op| kv::needed_version(op)) {
-                self.locate_write(newest, call.deadline).await?;
-            }
-            let write = |partition, positions| self.write_part(&batch, partition, positions, call);
-            self.run_batch(&keys, call, write).await
-        };
+        let needed_version = batch.ops.iter().map(kv::needed_version).max().unwrap_or_default();
+        let write =
+            |partition, positions: &[usize]| self.write_part(&batch, partition, positions.to_vec(), call);
+        let written = self.run_batch(&keys, needed_version, call, write);
         let written = written.await.unwrap_or_else(|error| BatchResults::refused(error, keys.len()));
         let missing = || Err(Error::new(Reason::Internal, "an operation of the batch has no result"));
         let results = written.results.into_iter().map(|result| result.unwrap_or_else(missing)).collect();
-        self.with_first_leader(&keys, results, written.last_target)
+        self.with_first_leader(&keys, results, written.first_node)
     }
 
     /// Proposes all operations on a partition as one command. So if a put is rejected because disk space is low, the
@@ -75,7 +67,7 @@ impl Router {
         partition: PartitionId,
         positions: Vec<usize>,
         call: &Call,
-    ) -> PartitionResults<Outcome> {
+    ) -> Reached<Vec<Result<Outcome>>> {
         // All operations on the partition are one request. Any of their known revisions can be used, and the newest
         // is the most likely to be accepted. But a client relies on a write with revision 0 having no effect.
         let attempts = positions.iter().filter_map(|position| batch.attempts.get(*position));
@@ -83,15 +75,10 @@ impl Router {
             attempts.max_by_key(|attempt| (attempt.known_revision == 0, attempt.known_revision)).copied();
         let ops = positions.iter().map(|position| batch.ops[*position].clone()).collect();
         let command = kv::encode_command(&kv::Command::Writes(ops));
-        let mut last_target = None;
-        let answer =
-            self.leaders.propose_routed(partition.group(), command, attempt, call, &mut last_target).await;
+        let request = peer::Propose { group: partition.group(), command, attempt };
+        let Reached { result, node } = self.leaders.call(&*self.replicas, request, call).await;
         let keys = positions.iter().map(|position| &batch.ops[*position].key);
-        let results = match answer.and_then(|answer| self.write_outcomes(partition, keys, answer)) {
-            Ok(outcomes) if outcomes.len() != positions.len() => Err(missing_results(partition)),
-            results => results,
-        };
-        PartitionResults { positions, last_target, results }
+        Reached { result: result.and_then(|answer| self.replicas.outcomes(partition, keys, &answer)), node }
     }
 
     /// Reads many keys and returns one result per key, in order. Each partition is read from one consistent view. Stops
@@ -105,42 +92,50 @@ impl Router {
     ) -> RoutedBatch<Option<kv::Record>> {
         let call = &call.collecting();
         let keys = &keys;
-        let read = |partition, positions: Vec<usize>| async move {
-            let keys: Vec<Bytes> = positions.iter().map(|position| keys[*position].clone()).collect();
-            let mut last_target = None;
-            let results = self.read_partition(partition, &keys, consistency, call, &mut last_target).await;
-            PartitionResults { positions, last_target, results }
+        let read = |partition, positions: &[usize]| {
+            let keys = positions.iter().map(|position| keys[*position].clone()).collect();
+            let request = peer::Get { partition, keys, consistency };
+            async move {
+                match consistency {
+                    Consistency::Linearizable => self.leaders.call(&*self.replicas, request, call).await,
+                    Consistency::Stale => {
+                        Reached { result: self.leaders.call_replicas(request, call).await, node: None }
+                    }
+                }
+            }
         };
-        let found = self.run_batch(keys, call, read).await;
+        let found = self.run_batch(keys, 0, call, read).await;
         let found = found.unwrap_or_else(|error| BatchResults::refused(error, keys.len()));
-        let last_target = found.last_target.filter(|_| consistency == Consistency::Linearizable);
-        self.with_first_leader(keys, results_that_fit(keys, found.results), last_target)
+        self.with_first_leader(keys, results_that_fit(keys, found.results), found.first_node)
     }
 
     /// Calls `run` concurrently for each partition, with the positions of its keys. Repeats that for the keys that their
     /// partitions no longer hold. An error means that nothing has run.
-    async fn run_batch<T: Clone, F: Future<Output = PartitionResults<T>>>(
+    async fn run_batch<T: Clone, F: Future<Output = Reached<Vec<Result<T>>>>>(
         &self,
         keys: &[Bytes],
+        needed_version: u32,
         call: &Call,
-        run: impl Fn(PartitionId, Vec<usize>) -> F,
+        run: impl Fn(PartitionId, &[usize]) -> F,
     ) -> Result<BatchResults<T>> {
-        let _running = self.leaders.enter()?;
-        let mut batch = BatchResults { results: vec![None; keys.len()], last_target: None };
+        let _running = self.metadata.enter_at_version(needed_version, call).await?;
+        let mut batch = BatchResults { results: vec![None; keys.len()], first_node: None };
         let mut parts = self.divide(keys, (0..keys.len()).collect())?;
         // Each part needs as much memory as a call of its own, however few keys it has.
         let _memory = call.reserve_for_request(parts.len().min(CHARGED_PARTS_MAX) * CALL_BYTES)?;
+        let mut retry = Retry::new(Rule::MovedKeys);
         while !parts.is_empty() {
-            let running = parts.into_iter().map(|(partition, positions)| run(partition, positions));
+            let running: Vec<F> =
+                parts.iter().map(|(partition, positions)| run(*partition, positions)).collect();
             let mut moved: Vec<usize> = Vec::new();
-            for part in join_all(running).await {
-                if part.results.as_ref().is_err_and(|error| error.reason == Reason::Moved) {
-                    moved.extend(&part.positions);
+            for (positions, part) in parts.into_values().zip(join_all(running).await) {
+                if part.result.as_ref().is_err_and(|error| error.reason == Reason::Moved) {
+                    moved.extend(&positions);
                 }
-                batch.add(part);
+                batch.add(positions, part);
             }
             let Some(Some(Err(error))) = moved.first().map(|at| &batch.results[*at]) else { break };
-            if !self.leaders.wait_to_reroute(error, call.deadline).await {
+            if self.leaders.pause(&mut retry, error.clone(), call).await.is_err() {
                 break;
             }
             // After an error, keep the previous results, which report that the keys have moved.
@@ -162,10 +157,10 @@ impl Router {
         &self,
         keys: &[Bytes],
         results: Vec<Result<T>>,
-        last_target: Option<Target>,
+        first_node: Option<NodeId>,
     ) -> RoutedBatch<T> {
         let first = keys.first().zip(results.first());
-        let leader = first.and_then(|(key, result)| self.leaders.leader_hint(key, result, last_target));
+        let leader = first.and_then(|(key, result)| self.leaders.leader_hint(key, result, first_node));
         RoutedBatch { results, leader }
     }
 }

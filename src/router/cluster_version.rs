@@ -10,10 +10,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::meta;
+use crate::peer;
 use crate::router::metadata::MetadataGroup;
 use crate::runtime::unix_ms;
 use crate::types::NodeId;
@@ -71,6 +74,15 @@ fn has_run_for(minimum: Duration, started_at: u64, now: u64) -> bool {
 }
 
 impl MetadataGroup {
+    /// Registers a call like [`Leaders::enter`](super::leaders::Leaders::enter), and waits for the cluster version that it needs.
+    pub(super) async fn enter_at_version(&self, needed: u32, call: &Call) -> Result<OwnedSemaphorePermit> {
+        let running = self.leaders.enter()?;
+        if needed > self.view.cluster_version() {
+            self.cluster_at_version(needed, call.deadline).await?;
+        }
+        Ok(running)
+    }
+
     /// Returns the cluster once it has at least the version `needed`. Raises the version if necessary.
     ///
     /// # Errors
@@ -146,14 +158,14 @@ impl MetadataGroup {
     /// Returns the newest cluster version that each member supports. Omits members that do not respond or have been
     /// running for less than `uptime_min`.
     async fn supported_versions(&self, state: &meta::State, uptime_min: Duration) -> BTreeMap<NodeId, u32> {
-        let me = self.view.local_member().map(|local_member| local_member.number());
+        let me = self.view.own_number();
         let deadline = Instant::now() + QUERY_TIMEOUT;
         let asked = state.members.keys().map(|number| async move {
             if Some(*number) == me {
                 let has_run = has_run_for(uptime_min, self.started_at_unix_ms, unix_ms());
                 return has_run.then_some((*number, meta::supported_version()));
             }
-            let answer = self.peers.describe(*number, deadline).await.ok()?;
+            let answer = self.peers.ask(*number, peer::Describe {}, deadline).await.ok()?;
             let started_at = answer.node.map_or(0, |node| node.started_at_unix_ms);
             has_run_for(uptime_min, started_at, answer.clock_unix_ms)
                 .then_some((*number, answer.cluster_version_max))

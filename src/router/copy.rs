@@ -3,14 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
 
 use super::feed::Feeds;
 use super::leaders::Leaders;
+use super::retry::Rule;
 use super::txn::Transactions;
-use super::{PAUSE, is_worth_repeating};
 use crate::budget::Call;
-use crate::error::{Reason, Result};
+use crate::error::Result;
 use crate::kv::feed::{Batch, Change, Child, Cursor, Detail, Query, Read, Stop};
 use crate::kv::{self, Keys};
 use crate::limits::BATCH_OPERATIONS_MAX;
@@ -18,7 +17,8 @@ use crate::meta::CHILD_GENERATION;
 use crate::peer::Peers;
 use crate::proto::v1::{self, CopyPosition, ReadChangesRequest, ReadChangesResponse};
 use crate::replicas::Replicas;
-use crate::request::{Deadline, FeedRequest, Span};
+use crate::request::{FeedRequest, FeedResponse, Span};
+use crate::transport::Kind;
 use crate::types::PartitionId;
 use crate::view::ClusterView;
 
@@ -54,7 +54,7 @@ impl Copies {
             query: page.unwrap_or_else(|| cursor.changes(&keys, request.wait)),
             awaits_locks: false,
         };
-        let response = until_led(call.deadline, || self.feeds.read_feed(request.clone(), call)).await?;
+        let response = self.read_feed(request, call).await?;
         self.peers.authorize_again(call)?;
         let Read::Batch(batch) = response.read else { return Ok(ReadChangesResponse::default()) };
         cursor.advance(&batch);
@@ -91,7 +91,7 @@ impl Copies {
             query,
             awaits_locks: false,
         };
-        let response = until_led(call.deadline, || self.feeds.read_feed(request.clone(), call)).await?;
+        let response = self.read_feed(request, call).await?;
         let Read::Batch(Batch { page: Some(page), .. }) = response.read else {
             return Err(self.view.moved_error(partition, [].iter()));
         };
@@ -100,29 +100,18 @@ impl Copies {
         Ok((keys, all.next().or(page.next_key)))
     }
 
+    /// Reads a feed, and waits while its partition has no leader, or lacks its range.
+    async fn read_feed(&self, request: FeedRequest, call: &Call) -> Result<FeedResponse> {
+        self.leaders.repeat(Rule::Key(Kind::Read), call, || self.feeds.read_feed(request.clone(), call)).await
+    }
+
     /// Stores records in a closed partition.
     pub(crate) async fn import(&self, partition: PartitionId, import: kv::Import, call: &Call) -> Result<()> {
         let _running = self.leaders.enter()?;
         let command = kv::encode_command(&kv::Command::Import(import));
-        match kv::decode_response(&self.leaders.propose_to(partition.group(), command, call).await?) {
+        match kv::decode_response(&self.leaders.propose(partition.group(), command, call).await?) {
             Ok(kv::Response::Done) => Ok(()),
             other => Err(self.replicas.refusal(partition, other, [].iter())),
-        }
-    }
-}
-
-/// Repeats a read while its partition has no leader, or lacks its range.
-pub(super) async fn until_led<T, F: Future<Output = Result<T>>>(
-    deadline: Deadline,
-    read: impl Fn() -> F,
-) -> Result<T> {
-    loop {
-        match read().await {
-            Err(error) if error.reason == Reason::ShuttingDown || Instant::now() + PAUSE >= deadline => {
-                return Err(error);
-            }
-            Err(error) if is_worth_repeating(&error) || error.reason == Reason::Moved => sleep(PAUSE).await,
-            result => return result,
         }
     }
 }

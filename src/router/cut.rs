@@ -4,25 +4,27 @@ use futures_util::future::try_join_all;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::Target;
-use super::copy::until_led;
 use super::feed::CALL_TIMEOUT;
-use super::txn::{Part, mismatched};
+use super::retry::Rule;
+use super::txn::Part;
 use crate::budget::Call;
 use crate::error::Result;
-use crate::kv::txn::snapshot::{Content, Opened, Reading, Scope};
+use crate::kv::txn::snapshot::{Content, Reading, Scope};
 use crate::meta::Generations;
-use crate::peer::PeerRequest;
+use crate::peer;
 use crate::proto::v1::PartitionState;
 use crate::request::Deadline;
 use crate::router::copy::Copies;
+use crate::transport::Kind;
 use crate::types::PartitionId;
 
 impl Copies {
     /// Returns the states of partitions, each from another moment, once they have reached their generations.
     pub(crate) async fn states(&self, of: &Generations, deadline: Deadline) -> Result<Vec<PartitionState>> {
-        let state =
-            |(&partition, &generation)| until_led(deadline, move || self.state(partition, generation));
+        let call = &Call::internal(deadline);
+        let state = |(&partition, &generation)| {
+            self.leaders.repeat(Rule::Key(Kind::Read), call, move || self.state(partition, generation))
+        };
         try_join_all(of.iter().map(state)).await
     }
 
@@ -42,15 +44,13 @@ impl Copies {
             reading: Reading::State,
         };
         let parts = Vec::from_iter(of.iter().map(part));
-        let passed = self.transactions.read_at_instant(&parts, false, &Call::internal(deadline)).await?;
-        let decode = |(part, opened): (&Part, &Opened)| match &opened.content {
-            Content::State(state) => {
-                PartitionState::decode(&state[..]).map_err(|_| mismatched(part.partition))
-            }
-            Content::Report(_) | Content::Pinned(_) => Err(mismatched(part.partition)),
+        let decode = |content| match content {
+            Content::State(state) => PartitionState::decode(&state[..]).ok(),
+            Content::Report(_) | Content::Pinned(_) => None,
         };
-        let states = parts.iter().zip(&passed.opened).map(decode).collect::<Result<_>>()?;
-        Ok((states, passed.at_unix_ms))
+        let passed =
+            self.transactions.read_at_instant(&parts, false, decode, &Call::internal(deadline)).await?;
+        Ok((passed.contents.into_iter().map(|(_, state)| state).collect(), passed.at_unix_ms))
     }
 
     /// Makes one attempt to get the state of a partition.
@@ -58,12 +58,6 @@ impl Copies {
         // A shutdown does not wait for this call.
         drop(self.leaders.enter()?);
         let call = Call::internal(Instant::now() + CALL_TIMEOUT);
-        match self.leaders.leader_target(partition.group())? {
-            Target::Local => self.replicas.state_local(partition, generation, call.deadline).await,
-            Target::Remote(node) => {
-                let request = PeerRequest::State { partition, generation };
-                self.feeds.read_from_leader(partition, node, request, &call).await
-            }
-        }
+        self.leaders.attempt(&*self.replicas, peer::State { partition, generation }, &call).await.result
     }
 }

@@ -6,17 +6,15 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::leaders::Leaders;
-use super::{Target, is_worth_repeating};
 use crate::budget::Call;
-use crate::error::{Reason, Result};
+use crate::error::Result;
 use crate::kv::feed::{Backfill, Query, Read, Ring};
-use crate::peer::reply::Response;
-use crate::peer::{PeerRequest, Peers};
+use crate::peer;
+use crate::peer::Peers;
 use crate::replicas::Replicas;
 use crate::replicas::feed::WAIT_MAX;
 use crate::request::{BackfillRequest, FeedRequest, FeedResponse};
 use crate::runtime::injected;
-use crate::transport::Kind;
 use crate::types::{NodeId, PartitionId};
 
 /// Timeout of one call, including its wait for changes.
@@ -38,39 +36,14 @@ impl Feeds {
     pub(crate) async fn read_feed(&self, request: FeedRequest, call: &Call) -> Result<FeedResponse> {
         // A shutdown does not wait for this call.
         drop(self.leaders.enter()?);
-        let partition = request.partition;
         let call = &call.until(Instant::now() + CALL_TIMEOUT);
-        let is_local = injected!(FollowerFeeds)
+        if injected!(FollowerFeeds)
             && matches!(request.query, Query::Changes { wait: true, .. })
-            && self.replicas.replica(partition).is_some();
-        let target = if is_local { Target::Local } else { self.leaders.leader_target(partition.group())? };
-        match target {
-            Target::Local => self.replicas.feed_local(request, call).await,
-            Target::Remote(node) => {
-                self.read_from_leader(partition, node, PeerRequest::Feed(Box::new(request)), call).await
-            }
-        }
-    }
-
-    /// Makes one call to the node that leads a partition. It ends early if another node becomes the leader.
-    pub(super) async fn read_from_leader<T: Response>(
-        &self,
-        partition: PartitionId,
-        node: NodeId,
-        request: PeerRequest,
-        call: &Call,
-    ) -> Result<T> {
-        let result = tokio::select! {
-            biased;
-            result = self.peers.call(node, &request, call) => result,
-            error = self.leaders.wait_until_deposed(partition.group(), node, Kind::Read) => Err(error),
-        };
-        if let Err(error) = &result
-            && (is_worth_repeating(error) || error.reason == Reason::DeadlineExceeded)
+            && self.replicas.replica(request.partition).is_some()
         {
-            self.leaders.update_leader_hint(partition.group(), Some(Target::Remote(node)), error);
+            return self.replicas.feed_local(request, call).await;
         }
-        result
+        self.leaders.attempt(&*self.replicas, peer::Feed { request: Box::new(request) }, call).await.result
     }
 
     async fn backfill(&self, partition: PartitionId, ring: &Ring) {
@@ -100,7 +73,7 @@ impl Feeds {
                 return Ok(());
             }
             let request = BackfillRequest { partition, after, until: floor };
-            match self.peers.ask(node, PeerRequest::Backfill(request), Instant::now() + CALL_TIMEOUT).await? {
+            match self.peers.ask(node, peer::Backfill { request }, Instant::now() + CALL_TIMEOUT).await? {
                 Read::Batch(batch) => {
                     older.push(&batch.changes, &self.replicas.feed_memory);
                     after = batch.revision;

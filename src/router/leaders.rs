@@ -1,25 +1,32 @@
-//! Finds the leader of a group, from this node's own replica or from the answers of other nodes, and repeats a call until it
-//! has reached that leader.
+//! The one way to a leader. [`Leaders::call`] finds it, sends it a request, and repeats that as far as [`Retry`] allows.
+//!
+//! If the leader changes during a call, one of three things happens:
+//!
+//! 1. The old leader refuses the request, or can't be reached. It had no effect, so it goes to the new leader after a pause.
+//! 2. The old leader stays silent. A second after this node has learned of the new one, a read is repeated there, and a write
+//!    ends with an unknown outcome. Only its client can repeat it safely, with its request id.
+//! 3. The old leader has logged a write, and loses its term. The outcome is unknown, too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rushkv_protocol::safe_retries::is_late_for_lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::metrics::Metrics;
-use super::{PAUSE, Target, is_worth_repeating, with_cause};
+use super::retry::{Moment, PAUSE, Retry, Rule, is_worth_repeating};
 use crate::budget::Call;
-use crate::error::{Error, Reason, Refusal, Result};
-use crate::peer::{PeerRequest, Peers};
-use crate::placement;
-use crate::raft;
+use crate::budget::forward_limit::Lane;
+use crate::error::{Error, Reason, Result};
+use crate::kv::txn::is_locked_error;
+use crate::peer;
+use crate::peer::{Handler, Peers, Properties, Request};
 use crate::replicas::Replicas;
-use crate::request::{Attempt, Deadline, Routed};
-use crate::transport::{Kind, Leader};
+use crate::request::{Deadline, Routed};
+use crate::transport::Kind;
 use crate::types::{GroupId, NodeId, PartitionId};
 use crate::view::ClusterView;
 use crate::waits::Wait;
@@ -28,13 +35,18 @@ use crate::waits::Wait;
 /// finished.
 pub(super) const CALLS_MAX: u32 = 1 << 20;
 
-/// Returns the leader known to this node's replica of the group. If no leader is known, the flag says whether the
-/// replica is a voter.
-fn known_leader(group: &raft::Group, here: NodeId) -> (Option<NodeId>, bool) {
-    match group.live_leader() {
-        Some(leader) => (Some(leader.node()), true),
-        None => (None, group.status().voters.iter().any(|voter| voter.node() == here)),
-    }
+/// How often a call that waits for another node checks whether that still leads. Most calls finish before the first check.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long to wait for a former leader's responses. After a transfer, its requests are already committed, so it responds at
+/// once. One that is cut off never does, and it can take seconds to notice that its connection is broken.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
+
+/// The result of a call, and the node that its last attempt went to.
+#[derive(Debug)]
+pub(crate) struct Reached<T> {
+    pub result: Result<T>,
+    pub node: Option<NodeId>,
 }
 
 /// Where calls go.
@@ -51,123 +63,163 @@ pub struct Leaders {
 }
 
 impl Leaders {
-    /// Sends a request to the leader of a group. Retries until the request succeeds, an error is not retryable, or the
-    /// deadline is near. `last_target` receives the target of the last attempt.
-    pub(crate) async fn call_leader<T, F>(
+    /// Runs a request on the leader of its group. `here` runs it if that is this node.
+    pub(crate) async fn call<R: Request + Clone>(
         &self,
-        group: GroupId,
-        kind: Kind,
+        here: &impl Handler<R>,
+        request: R,
         call: &Call,
-        attempt: impl Fn(Target) -> F,
-        last_target: &mut Option<Target>,
-    ) -> Result<T>
-    where
-        F: Future<Output = Result<T>>,
-    {
-        let mut previous = None;
-        loop {
-            self.peers.authorize_again(call)?;
-            if kind == Kind::Write {
-                self.peers.check_not_cut_off(call)?;
-            }
-            let target = self.leader_target(group);
-            *last_target = target.as_ref().ok().copied();
-            if let Some(target) = last_target.filter(|_| group != GroupId::META) {
-                self.metrics.count_attempt(target);
-            }
-            let result = match &target {
-                Ok(Target::Local) => attempt(Target::Local).await,
-                Ok(remote @ Target::Remote(node)) => tokio::select! {
-                    biased;
-                    result = attempt(*remote) => result,
-                    error = self.wait_until_deposed(group, *node, kind) => Err(error),
-                },
-                Err(error) => Err(error.clone()),
-            };
-            let error = match result {
-                Err(error) if is_worth_repeating(&error) => error,
-                done => return done.map_err(|error| with_cause(error, previous)),
-            };
-            self.update_leader_hint(group, target.ok(), &error);
-            let time_left = call.deadline - Instant::now();
-            let is_late = time_left <= PAUSE || (kind == Kind::Write && is_late_for_lock(&error, time_left));
-            if is_late || self.calls.is_closed() {
-                return Err(error);
-            }
-            previous = Some(error);
-            let _waiting = call.waits.begin(Wait::Replication);
-            tokio::time::sleep(PAUSE).await;
-        }
-    }
-
-    /// Returns whether to route a call again because its key has moved to another partition. If so, first waits
-    /// briefly, so that the routing table can change.
-    pub(super) async fn wait_to_reroute(&self, error: &Error, deadline: Deadline) -> bool {
-        let can_reroute =
-            error.reason == Reason::Moved && Instant::now() + PAUSE < deadline && !self.calls.is_closed();
-        if can_reroute {
-            tokio::time::sleep(PAUSE).await;
-        }
-        can_reroute
-    }
-
-    /// Proposes a command to a group's leader, on this node or another one.
-    pub(crate) async fn propose_to(&self, group: GroupId, command: Bytes, call: &Call) -> Result<Bytes> {
-        self.propose_routed(group, command, None, call, &mut None).await
-    }
-
-    pub(super) async fn propose_routed(
-        &self,
-        group: GroupId,
-        command: Bytes,
-        attempt: Option<Attempt>,
-        call: &Call,
-        last_target: &mut Option<Target>,
-    ) -> Result<Bytes> {
-        let send = |target| {
-            let command = command.clone();
-            async move {
-                match target {
-                    Target::Local => self.replicas.propose_local(group, command, attempt, call).await,
-                    Target::Remote(node) => {
-                        self.peers.call(node, &PeerRequest::Propose { group, command, attempt }, call).await
-                    }
-                }
-            }
+    ) -> Reached<R::Response> {
+        let rule = |properties: Properties| match properties.lane {
+            Lane::Step | Lane::LongStep => Rule::Step,
+            Lane::SingleKey | Lane::Batch => Rule::Group(properties.kind),
         };
-        self.call_leader(group, Kind::Write, call, send, last_target).await
+        self.reach(here, || Ok(request.clone()), rule, call).await
     }
 
-    pub(super) fn routed<T>(&self, key: &[u8], result: Result<T>, last_target: Option<Target>) -> Routed<T> {
-        let leader = self.leader_hint(key, &result, last_target);
-        Routed { result, leader }
-    }
-
-    /// Returns the leader hint for a key. The node that handled the request must be the leader if the request
-    /// succeeded, or if it failed for a reason that only the leader can determine.
-    pub(super) fn leader_hint<T>(
+    /// Like [`Leaders::call`], for whichever partition holds a key. Also returns the leader if that is another node.
+    pub(super) async fn call_by_key<R: Request>(
         &self,
+        here: &impl Handler<R>,
         key: &[u8],
-        result: &Result<T>,
-        last_target: Option<Target>,
-    ) -> Option<Leader> {
-        let done = match result {
-            Ok(_) => true,
-            Err(error) => matches!(error.reason, Reason::PreconditionFailed | Reason::RequestForgotten),
-        };
-        let remote = last_target.filter(|target| done && *target != Target::Local);
-        remote.and_then(|target| self.leader_at(placement::hash(key), target))
+        request: impl Fn(PartitionId) -> R,
+        call: &Call,
+    ) -> Routed<R::Response> {
+        let request = || Ok(request(self.view.locate(key)?.1));
+        let Reached { result, node } =
+            self.reach(here, request, |properties| Rule::Key(properties.kind), call).await;
+        Routed { leader: self.leader_hint(key, &result, node), result }
     }
 
-    pub(super) fn leader_at(&self, hash: u64, target: Target) -> Option<Leader> {
-        let Target::Remote(node) = target else { return None };
-        let cluster = self.view.cluster()?;
-        Some(Leader {
-            cluster_id: cluster.state.cluster_id.clone(),
-            epoch: cluster.state.epoch,
-            partition: cluster.routing.partition_of(hash),
-            address: self.peers.address(node)?,
+    /// Proposes a command to the leader of a group, and returns the response.
+    pub(crate) async fn propose(&self, group: GroupId, command: Bytes, call: &Call) -> Result<Bytes> {
+        self.call(&*self.replicas, peer::Propose { group, command, attempt: None }, call).await.result
+    }
+
+    async fn reach<R: Request>(
+        &self,
+        here: &impl Handler<R>,
+        request: impl Fn() -> Result<R>,
+        rule: impl FnOnce(Properties) -> Rule,
+        call: &Call,
+    ) -> Reached<R::Response> {
+        let mut node = None;
+        let result = async {
+            let mut next = request()?;
+            let mut retry = Retry::new(rule(next.properties()));
+            self.peers.check_rights(retry.kind(), call)?;
+            loop {
+                let reached = self.attempt(here, next, call).await;
+                node = reached.node;
+                match reached.result {
+                    Err(error) => self.pause(&mut retry, error, call).await?,
+                    done => return done,
+                }
+                next = request()?;
+            }
+        };
+        Reached { result: result.await, node }
+    }
+
+    /// Repeats work that chooses its nodes by itself.
+    pub(super) async fn repeat<T, F: Future<Output = Result<T>>>(
+        &self,
+        rule: Rule,
+        call: &Call,
+        work: impl Fn() -> F,
+    ) -> Result<T> {
+        let mut retry = Retry::new(rule);
+        loop {
+            match work().await {
+                Err(error) => self.pause(&mut retry, error, call).await?,
+                done => return done,
+            }
+        }
+    }
+
+    /// Waits for the next attempt after an error, or returns the error that the call ends with.
+    pub(super) async fn pause(&self, retry: &mut Retry, error: Error, call: &Call) -> Result<()> {
+        let now = Moment {
+            time_left: call.deadline.saturating_duration_since(Instant::now()),
+            is_stopping: self.is_closed(),
+            serves_keys: self.view.cluster().is_some_and(|cluster| !cluster.state.backups.is_closed()),
+        };
+        retry.next(error, now)?;
+        let _waiting = call.waits.begin(Wait::Replication);
+        sleep(PAUSE).await;
+        self.peers.check_rights(retry.kind(), call)
+    }
+
+    /// Makes one attempt to run a request on the leader of its group.
+    pub(super) async fn attempt<R: Request>(
+        &self,
+        here: &impl Handler<R>,
+        request: R,
+        call: &Call,
+    ) -> Reached<R::Response> {
+        let group = request.properties().group;
+        match self.leader_of(group) {
+            Ok(node) => Reached {
+                result: self.attempt_at(here, node, &[group], request, call).await,
+                node: Some(node),
+            },
+            Err(error) => Reached { result: Err(error), node: None },
+        }
+    }
+
+    /// Makes one attempt to run a request on a node that should lead all of `groups`.
+    pub(super) async fn attempt_at<R: Request>(
+        &self,
+        here: &impl Handler<R>,
+        node: NodeId,
+        groups: &[GroupId],
+        request: R,
+        call: &Call,
+    ) -> Result<R::Response> {
+        let Properties { kind, is_counted, .. } = request.properties();
+        let is_local = self.view.own_number() == Some(node);
+        if is_counted {
+            self.metrics.count_attempt(is_local);
+        }
+        if is_local {
+            return here.run(request, call).await;
+        }
+        let sent = Instant::now();
+        let result = tokio::select! {
+            biased;
+            result = self.peers.send(node, request, call) => result,
+            error = self.wait_until_deposed(groups, node, kind) => Err(error),
+        };
+        result.inspect_err(|error| {
+            // Only a leader knows of locks. A short deadline says nothing about the node.
+            let is_silent = error.reason == Reason::DeadlineExceeded && sent.elapsed() >= GRACE_PERIOD;
+            let is_refused = is_worth_repeating(error) && !is_locked_error(error);
+            if is_silent || is_refused || error.reason == Reason::ReplicaCorrupted {
+                let named = error.partition.map(PartitionId::group).filter(|named| groups.contains(named));
+                let failed = groups.iter().filter(|group| named.is_none_or(|named| named == **group));
+                failed.for_each(|group| self.ask_elsewhere(*group, node, error));
+            }
         })
+    }
+
+    /// Resolves when `asked` has not led one of the groups for a while, according to this node's own replica. Returns the error
+    /// for the call.
+    async fn wait_until_deposed(&self, groups: &[GroupId], asked: NodeId, kind: Kind) -> Error {
+        let mut left = GRACE_PERIOD;
+        while !left.is_zero() {
+            sleep(CHECK_INTERVAL).await;
+            let is_deposed =
+                groups.iter().any(|group| self.known_leader(*group).is_some_and(|leader| leader != asked));
+            left = if is_deposed { left.saturating_sub(CHECK_INTERVAL) } else { GRACE_PERIOD };
+        }
+        let what = format!("{asked} does not respond and is no longer the leader");
+        match kind {
+            Kind::Read => Error::new(Reason::Unavailable, what),
+            Kind::Write => Error::new(
+                Reason::OutcomeUnknown,
+                format!("{what}; the write may have taken place, or may still take place"),
+            ),
+        }
     }
 
     /// Registers a call, so that a shutdown waits for it. Returns an error if the node is already stopping, or
@@ -189,100 +241,5 @@ impl Leaders {
 
     pub(crate) fn is_closed(&self) -> bool {
         self.calls.is_closed()
-    }
-
-    /// Adds a leader hint to the result of a call for a partition.
-    pub(crate) fn with_leader<T>(&self, partition: PartitionId, result: Result<T>) -> Routed<T> {
-        let first = self.view.cluster().and_then(|it| Some(it.state.partitions.get(&partition)?.first));
-        let target = || self.leader_target(partition.group()).unwrap_or(Target::Local);
-        Routed {
-            leader: first.filter(|_| result.is_ok()).and_then(|hash| self.leader_at(hash, target())),
-            result,
-        }
-    }
-
-    /// Returns the leader of a group, as far as this node knows.
-    pub(super) fn leader_target(&self, group: GroupId) -> Result<Target> {
-        let local_member = self.view.local_member().ok_or_else(|| self.view.no_leader(group))?;
-        let number = local_member.number();
-        let mut is_corrupted = false;
-        let (known, votes) = match group {
-            GroupId::META => known_leader(&local_member.meta, number),
-            GroupId(of) => {
-                let replica = self.replicas.replica(PartitionId(of - 1));
-                is_corrupted = replica.as_ref().is_some_and(|replica| replica.group.damage().is_some());
-                replica
-                    .filter(|_| !is_corrupted)
-                    .map_or((None, false), |replica| known_leader(&replica.group, number))
-            }
-        };
-        if let Some(leader) = known {
-            return Ok(match leader == number {
-                true => Target::Local,
-                false => Target::Remote(leader),
-            });
-        }
-        if votes {
-            return Err(self.view.no_leader(group));
-        }
-        // This node has no voter in the group, so it does not know the leader. Ask another node.
-        let hint = self.hints.lock().get(&group).copied();
-        match hint.or_else(|| self.next_replica_node(group, None)) {
-            Some(node) => Ok(Target::Remote(node)),
-            // No other node has a replica, so use the local one. Its error message says what is wrong with it.
-            None if is_corrupted => Ok(Target::Local),
-            None => Err(self.view.no_leader(group)),
-        }
-    }
-
-    /// Updates the leader hint for a group after a node has refused a request.
-    pub(super) fn update_leader_hint(&self, group: GroupId, asked: Option<Target>, error: &Error) {
-        let Some(Target::Remote(asked)) = asked else { return };
-        let hinted = match error.refusal {
-            Some(Refusal::NotLeader { leader }) => Some(NodeId(leader)),
-            _ => None,
-        };
-        let next =
-            hinted.filter(|node| *node != asked).or_else(|| self.next_replica_node(group, Some(asked)));
-        let mut hints = self.hints.lock();
-        match next {
-            Some(node) => hints.insert(group, node),
-            None => hints.remove(&group),
-        };
-    }
-
-    /// Returns the next node after `node` that holds a replica of the group, wrapping around at the end. Skips this
-    /// node.
-    fn next_replica_node(&self, group: GroupId, node: Option<NodeId>) -> Option<NodeId> {
-        let others = self.other_holders(group)?;
-        let after = node.and_then(|node| others.iter().position(|holder| *holder == node));
-        let next = after.map_or(0, |at| at + 1);
-        others.get(next).or(others.first()).copied()
-    }
-
-    /// Returns the other nodes that hold a replica of the group. Returns `None` if the group does not exist.
-    pub(super) fn other_holders(&self, group: GroupId) -> Option<Vec<NodeId>> {
-        let cluster = self.view.cluster()?;
-        let me = self.view.local_member()?.number();
-        let holders: Vec<NodeId> = match group {
-            GroupId::META => cluster.state.members.keys().copied().collect(),
-            GroupId(number) => {
-                let partition = cluster.state.partitions.get(&PartitionId(number - 1))?;
-                // A replica that is being removed may still be the leader.
-                partition
-                    .replicas
-                    .iter()
-                    .chain(&partition.holders.replicas)
-                    .map(|replica| replica.node())
-                    .collect()
-            }
-        };
-        let mut others: Vec<NodeId> = Vec::with_capacity(holders.len());
-        for holder in holders {
-            if holder != me && !others.contains(&holder) {
-                others.push(holder);
-            }
-        }
-        Some(others)
     }
 }

@@ -5,18 +5,16 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::cluster_version::FailedRaise;
-use super::is_worth_repeating;
 use super::leaders::Leaders;
+use super::retry::Rule;
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::meta;
+use crate::peer;
 use crate::peer::Peers;
 use crate::runtime::unix_ms;
 use crate::types::GroupId;
 use crate::view::ClusterView;
-
-/// Pause between attempts to commit a command.
-const PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
 
 /// Group 0, wherever it is led.
 #[derive(Debug)]
@@ -59,37 +57,25 @@ impl MetadataGroup {
         if let Some(cluster) = self.view.cluster() {
             cluster.check_version(command.needed_version())?;
         }
-        let bytes = meta::encode_command(command);
-        let mut unknown = None;
-        loop {
-            // Group 0 checks the actor of a command when it applies it.
-            let answer =
-                self.leaders.propose_to(GroupId::META, bytes.clone(), &Call::internal(deadline)).await;
-            match answer {
-                Ok(answer) => {
-                    return match meta::decode_response(&answer) {
-                        // The earlier attempt may have taken the rights of its own actor away.
-                        Ok(meta::Response::Denied) => Err(unknown.unwrap_or_else(|| {
-                            let why = "the token was revoked or has expired, or its user is no longer an administrator";
-                            Error::new(Reason::PermissionDenied, why)
-                        })),
-                        answer => answer.map_err(|why| Error::new(Reason::ClusterRefused, why)),
-                    };
+        // Group 0 checks the actor of a command when it applies it.
+        let call = &Call::internal(deadline);
+        let request =
+            peer::Propose { group: GroupId::META, command: meta::encode_command(command), attempt: None };
+        let propose = || async {
+            let answer = self.leaders.attempt(&*self.leaders.replicas, request.clone(), call).await.result?;
+            match meta::decode_response(&answer) {
+                // An earlier attempt may have taken the rights of its own actor away, so this is an error of the attempt.
+                Ok(meta::Response::Denied) => {
+                    let why =
+                        "the token was revoked or has expired, or its user is no longer an administrator";
+                    Err(Error::new(Reason::PermissionDenied, why))
                 }
-                // Retry even if the outcome is unknown: a command that was already committed has no effect the second
-                // time.
-                Err(error) => {
-                    let is_unknown = error.reason == Reason::OutcomeUnknown;
-                    let again = is_unknown || is_worth_repeating(&error);
-                    if is_unknown {
-                        unknown = Some(error.clone());
-                    }
-                    if !again || Instant::now() + PAUSE >= deadline {
-                        return Err(unknown.unwrap_or(error));
-                    }
-                }
+                answer => Ok(answer),
             }
-            tokio::time::sleep(PAUSE).await;
-        }
+        };
+        self.leaders
+            .repeat(Rule::Command, call, propose)
+            .await?
+            .map_err(|why| Error::new(Reason::ClusterRefused, why))
     }
 }

@@ -2,8 +2,8 @@
 
 use prometheus::{Histogram, IntCounter, IntGauge, Registry};
 
-use super::{Target, is_worth_repeating};
-use crate::error::{Reason, Result};
+use super::retry::is_worth_repeating;
+use crate::error::{Error, Reason, Result};
 use crate::registry::RegistryExt as _;
 
 const HOLD_SECONDS: [f64; 10] = [0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 1.024];
@@ -81,19 +81,14 @@ impl Metrics {
     }
 
     /// Counts one attempt.
-    pub fn count_attempt(&self, target: Target) {
-        match target {
-            Target::Local => self.local.inc(),
-            Target::Remote(_) => self.forwarded.inc(),
-        }
+    pub fn count_attempt(&self, is_local: bool) {
+        if is_local { self.local.inc() } else { self.forwarded.inc() }
     }
 
-    /// Counts a forwarded request if this node has refused it, which makes the other node look for the leader again.
-    /// Returns `result` unchanged.
-    pub fn count_refusal<T>(&self, result: Result<T>) -> Result<T> {
-        if result.as_ref().is_err_and(is_worth_repeating) {
+    /// Counts the error of a forwarded request if it makes the other node look for the leader again.
+    pub fn count_refusal(&self, error: &Error) {
+        if is_worth_repeating(error) {
             self.refused.inc();
         }
-        result
     }
 }

@@ -1,16 +1,15 @@
 //! Runs each request where its partition is led: on this node's [`Replicas`], or on one of its [`Peers`]. A request is
-//! forwarded at most once, and is retried until its deadline as long as it certainly had no effect. A write with an unknown
-//! outcome is never repeated here; the client can do that safely, with its request id.
+//! forwarded at most once. `leaders.rs` brings it there, and `retry.rs` decides whether it is repeated.
 
 mod batch;
 pub mod cluster_version;
 mod copy;
 mod cut;
-mod deposed_leader;
 pub mod feed;
 mod leaders;
 mod metadata;
 pub mod metrics;
+mod retry;
 mod scan;
 pub mod serve;
 mod snapshots;
@@ -19,59 +18,33 @@ mod stale_read;
 pub(crate) mod tests;
 pub(crate) mod txn;
 pub mod watcher;
+mod whereabouts;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
 
 use crate::budget::Call;
 use crate::budget::work::WorkBudget;
-use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Outcome, Write};
-use crate::peer::{PeerRequest, Peers};
-use crate::placement;
+use crate::peer;
+use crate::peer::Peers;
+use crate::peer::reply::expected;
 use crate::replicas::{Local, Replicas};
-use crate::request::{Attempt, Consistency, Deadline, Routed};
-use crate::runtime::injected;
-use crate::transport::Kind;
-use crate::types::{NodeId, PartitionId};
+use crate::request::{Attempt, Consistency, Routed};
 use crate::view::ClusterView;
 use copy::Copies;
 use feed::Feeds;
 use leaders::{CALLS_MAX, Leaders};
 use metadata::MetadataGroup;
 use metrics::Metrics;
+use retry::Rule;
 use scan::Scans;
 use snapshots::Snapshots;
 use txn::Transactions;
 use watcher::Watches;
-
-/// Pause between attempts while no leader is known. An election takes about a second.
-const PAUSE: Duration = Duration::from_millis(25);
-
-/// The node that a request to a group is sent to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Target {
-    Local,
-    Remote(NodeId),
-}
-
-/// Returns whether to retry a failed call: it certainly had no effect, and may succeed a little later.
-fn is_worth_repeating(error: &Error) -> bool {
-    matches!(error.reason, Reason::Unavailable | Reason::ShuttingDown)
-}
-
-/// Returns the error of a call's last attempt, unless its deadline has merely cut short another wait for the same lock. The
-/// caller should learn which partition that lock waits for.
-fn with_cause(error: Error, previous: Option<Error>) -> Error {
-    previous
-        .filter(|it| error.reason == Reason::DeadlineExceeded && kv::txn::is_locked_error(it))
-        .unwrap_or(error)
-}
 
 /// Runs gets and writes, and has a part for each other kind of request. No part knows the router.
 #[derive(Debug)]
@@ -174,125 +147,30 @@ impl Router {
     /// Writes one key. Returns once the write is durable and applied.
     /// Also returns the leader if the request was forwarded to it.
     pub async fn write(&self, op: Write, attempt: Option<Attempt>, call: &Call) -> Routed<Outcome> {
-        let mut last_target = None;
-        let result = async {
-            let _running = self.leaders.enter()?;
-            loop {
-                let partition = self.locate_write(&op, call.deadline).await?;
-                let op = &op;
-                let send = |target| async move {
-                    match target {
-                        Target::Local => self.write_here(partition, op.clone(), attempt, call).await,
-                        Target::Remote(node) => {
-                            let request = PeerRequest::Write { partition, write: op.clone(), attempt };
-                            self.peers.call(node, &request, call).await
-                        }
-                    }
-                };
-                let group = partition.group();
-                match self.leaders.call_leader(group, Kind::Write, call, send, &mut last_target).await {
-                    Err(error) if self.leaders.wait_to_reroute(&error, call.deadline).await => {}
-                    Err(Error { reason: Reason::OutcomeUnknown, .. })
-                        if injected!(UnknownOutcomeRepeated)
-                            && attempt.is_none()
-                            && Instant::now() < call.deadline => {}
-                    result => return result,
-                }
-            }
+        let _running = match self.metadata.enter_at_version(kv::needed_version(&op), call).await {
+            Ok(running) => running,
+            Err(error) => return Err(error).into(),
         };
-        let result = result.await;
-        self.leaders.routed(&op.key, result, last_target)
-    }
-
-    /// Proposes a write to this node's replica.
-    async fn write_here(
-        &self,
-        partition: PartitionId,
-        op: Write,
-        attempt: Option<Attempt>,
-        call: &Call,
-    ) -> Result<Outcome> {
-        let key = op.key.clone();
-        let command = kv::Command::Writes(vec![op]);
-        let encoded = kv::encode_command(&command);
-        let answer = self.replicas.propose_to_partition(partition, command, encoded, attempt, call).await?;
-        self.write_outcomes(partition, [key].iter(), answer)?
-            .pop()
-            .ok_or_else(|| missing_results(partition))?
+        let request = |partition| peer::Write { partition, write: op.clone(), attempt };
+        self.leaders.call_by_key(&*self.replicas, &op.key, request, call).await
     }
 
     /// Reads one key.
     /// Also returns the leader if the request was forwarded to it.
     pub async fn get(&self, key: Bytes, consistency: Consistency, call: &Call) -> Routed<Option<kv::Record>> {
-        let mut last_target = None;
-        let result = async {
-            let _running = self.leaders.enter()?;
-            loop {
-                let (_, partition) = self.view.locate(&key)?;
-                let keys = std::slice::from_ref(&key);
-                match self.read_partition(partition, keys, consistency, call, &mut last_target).await {
-                    Err(error) if self.leaders.wait_to_reroute(&error, call.deadline).await => {}
-                    Err(error) => return Err(error),
-                    Ok(mut found) => return found.pop().unwrap_or_else(|| Err(missing_results(partition))),
-                }
+        let _running = match self.leaders.enter() {
+            Ok(running) => running,
+            Err(error) => return Err(error).into(),
+        };
+        let request = |partition| peer::Get { partition, keys: vec![key.clone()], consistency };
+        let found = match consistency {
+            Consistency::Linearizable => self.leaders.call_by_key(&*self.replicas, &key, request, call).await,
+            Consistency::Stale => {
+                let read =
+                    || async { self.leaders.call_replicas(request(self.view.locate(&key)?.1), call).await };
+                self.leaders.repeat(Rule::MovedKeys, call, read).await.into()
             }
         };
-        let result = result.await;
-        let last_target = last_target.filter(|_| consistency == Consistency::Linearizable);
-        self.leaders.routed(&key, result, last_target)
+        found.and_then(|mut found| expected(found.pop())?)
     }
-
-    /// Returns the partition that holds the key of a write.
-    ///
-    /// # Errors
-    /// Returns [`Reason::ClusterRefused`] if not all members support the operation. The partition's leader can't always
-    /// detect this, because an older version ignores unknown fields in forwarded calls.
-    async fn locate_write(&self, op: &Write, deadline: Deadline) -> Result<PartitionId> {
-        let cluster = self.metadata.cluster_at_version(kv::needed_version(op), deadline).await?;
-        Ok(cluster.routing.partition_of(placement::hash(&op.key)))
-    }
-
-    /// Decodes a partition's response to a write proposal.
-    fn write_outcomes<'a>(
-        &self,
-        partition: PartitionId,
-        keys: impl Iterator<Item = &'a Bytes>,
-        answer: Bytes,
-    ) -> Result<Vec<Result<Outcome>>> {
-        match kv::decode_response(&answer) {
-            Ok(kv::Response::Outcomes(outcomes)) => Ok(outcomes.into_iter().map(|it| Ok(it?)).collect()),
-            other => Err(self.replicas.refusal(partition, other, keys)),
-        }
-    }
-
-    async fn read_partition(
-        &self,
-        partition: PartitionId,
-        keys: &[Bytes],
-        consistency: Consistency,
-        call: &Call,
-        last_target: &mut Option<Target>,
-    ) -> Result<Vec<Result<Option<kv::Record>>>> {
-        let read = |target| async move {
-            match target {
-                Target::Local => self.replicas.read_local(partition, keys, consistency, call).await,
-                Target::Remote(node) => {
-                    let request = PeerRequest::Get { partition, keys: keys.to_vec(), consistency };
-                    let records: Vec<Option<kv::Record>> = self.peers.call(node, &request, call).await?;
-                    call.reserve(records.iter().flatten().map(|record| record.value.len()).sum())?;
-                    Ok(records.into_iter().map(Ok).collect())
-                }
-            }
-        };
-        match consistency {
-            Consistency::Linearizable => {
-                self.leaders.call_leader(partition.group(), Kind::Read, call, read, last_target).await
-            }
-            Consistency::Stale => self.leaders.call_replicas(partition, call.deadline, read).await,
-        }
-    }
-}
-
-fn missing_results(partition: PartitionId) -> Error {
-    Error::new(Reason::Internal, format!("partition {partition} returned fewer results than requested"))
 }

@@ -19,23 +19,21 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::leaders::Leaders;
-use super::snapshots::{error_of_pins, target_of};
-use super::{Target, is_worth_repeating, with_cause};
+use super::retry::Rule;
+use super::snapshots::call_pins;
 use crate::budget::Call;
 use crate::budget::work::{Kind, WorkBudget};
-use crate::error::{Error, Reason, Result};
+use crate::error::Result;
 use crate::kv;
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
-use crate::peer::{PeerRequest, Peers};
+use crate::peer;
+use crate::peer::Peers;
+use crate::placement;
 use crate::replicas::Replicas;
 use crate::request::{Consistency, ScanPage, ScanQuery};
-use crate::types::PartitionId;
-use crate::view::{Cluster, ClusterView};
-use crate::{placement, transport};
-
-/// Pause between attempts while a partition has no leader.
-const PAUSE: Duration = Duration::from_millis(50);
+use crate::types::{NodeId, PartitionId};
+use crate::view::ClusterView;
 
 /// How long to retry a stale scan if no replica of some partitions can be read. This is long enough for a partition to
 /// be created. If the nodes that hold the replicas are down, the caller finds out before its own timeout.
@@ -43,7 +41,7 @@ const STALE_RETRY_TIME: Duration = Duration::from_secs(1);
 
 /// The partitions of a scan that one node probably leads. For a snapshot, the node knows them itself.
 struct Part {
-    leader: Target,
+    leader: NodeId,
     partitions: Generations,
     /// How many records the node is asked for at first.
     share: usize,
@@ -70,44 +68,22 @@ impl Scans {
             Consistency::Linearizable => call.deadline,
             Consistency::Stale => call.deadline.min(Instant::now() + STALE_RETRY_TIME),
         };
-        let mut previous: Option<Error> = None;
-        loop {
-            let nodes = self.view.require_cluster()?.state.members.len();
-            // Other scans get the turn while this one waits for a leader.
-            let turn = self.scan_permits.wait_for_turn(Kind::Scan, nodes, call).await;
-            let turn = turn.map_err(|error| previous.clone().unwrap_or(error))?;
-            let cluster = self.view.require_cluster()?;
-            let mut generations = cluster.state.generations();
-            let only = only_hash(&query).map(|hash| cluster.routing.partition_of(hash));
-            generations.retain(|partition, _| {
-                !query.skip.contains(partition) && only.is_none_or(|only| only == *partition)
-            });
-            match self.scan_all(&cluster, generations, &query, call).await {
-                Err(error)
-                    if (is_worth_repeating(&error) || error.reason == Reason::Moved)
-                        && Instant::now() + PAUSE < retry_until
-                        // A restore takes long, and the client should learn why it waits.
-                        && !cluster.state.backups.is_closed() =>
-                {
-                    drop(turn);
-                    previous = Some(error);
-                    tokio::time::sleep(PAUSE).await;
-                }
-                done => return done.map_err(|error| with_cause(error, previous)),
-            }
-        }
+        self.leaders.repeat(Rule::Range, &call.until(retry_until), || self.scan_once(&query, call)).await
     }
 
-    async fn scan_all(
-        &self,
-        cluster: &Cluster,
-        partitions: Generations,
-        query: &ScanQuery,
-        call: &Call,
-    ) -> Result<ScanPage> {
+    async fn scan_once(&self, query: &ScanQuery, call: &Call) -> Result<ScanPage> {
+        let nodes = self.view.require_cluster()?.state.members.len();
+        // Each attempt takes a turn, so that other scans get it while this one waits for a leader.
+        let _turn = self.scan_permits.wait_for_turn(Kind::Scan, nodes, call).await?;
+        let cluster = self.view.require_cluster()?;
+        let mut partitions = cluster.state.generations();
+        let only = only_hash(query).map(|hash| cluster.routing.partition_of(hash));
+        partitions.retain(|partition, _| {
+            !query.skip.contains(partition) && only.is_none_or(|only| only == *partition)
+        });
         let pages = match query.consistency {
             Consistency::Linearizable => self.scan_leaders(partitions, query, call).await?,
-            Consistency::Stale => self.scan_replicas(cluster, partitions, query, call).await?,
+            Consistency::Stale => self.scan_replicas(&cluster, partitions, query, call).await?,
         };
         Ok(merge(pages, query.reverse, query.limit))
     }
@@ -136,15 +112,13 @@ impl Scans {
     fn group_by_leader(&self, partitions: Generations, query: &ScanQuery) -> Result<Vec<Part>> {
         if let Some(id) = &query.snapshot {
             let share = share_of_limit(query, 1.0 / id.nodes.len() as f64);
-            let part = |node: &_| {
-                Ok(Part { leader: target_of(&self.view, *node)?, partitions: Generations::new(), share })
-            };
-            return id.nodes.iter().map(part).collect();
+            let part = |node: &NodeId| Part { leader: *node, partitions: Generations::new(), share };
+            return Ok(id.nodes.iter().map(part).collect());
         }
         let total = partitions.len();
-        let mut by_leader: BTreeMap<Target, Generations> = BTreeMap::new();
+        let mut by_leader: BTreeMap<NodeId, Generations> = BTreeMap::new();
         for (partition, generation) in partitions {
-            let leader = self.leaders.leader_target(partition.group())?;
+            let leader = self.leaders.leader_of(partition.group())?;
             by_leader.entry(leader).or_default().insert(partition, generation);
         }
         let parts = by_leader.into_iter().map(|(leader, partitions)| {
@@ -162,58 +136,20 @@ impl Scans {
         query: &ScanQuery,
         call: &Call,
     ) -> Result<ScanPage> {
-        let query = ScanQuery { limit, ..query.clone() };
-        let read = self.scan_at(part.leader, &part.partitions, &query, call);
-        let page = match part.leader {
-            Target::Local => read.await,
-            Target::Remote(node) if query.snapshot.is_some() => {
-                read.await.map_err(|error| error_of_pins(&self.peers, node, error))
-            }
-            Target::Remote(node) => {
-                let groups = part.partitions.keys().copied().map(PartitionId::group);
-                tokio::select! {
-                    biased;
-                    page = read => page,
-                    error = self.leaders.wait_until_deposed_in_any(groups, node, transport::Kind::Read) => Err(error),
-                }
-            }
-        };
-        if let Err(error) = &page
-            && is_worth_repeating(error)
-        {
-            for partition in failed_partitions(&part.partitions, error) {
-                self.leaders.update_leader_hint(partition.group(), Some(part.leader), error);
-            }
+        let request = scan_request(&part.partitions, &ScanQuery { limit, ..query.clone() });
+        if query.snapshot.is_some() {
+            return call_pins(&self.leaders, part.leader, request, call).await;
         }
-        page
-    }
-
-    /// Reads a page from the replicas on one node.
-    pub(super) async fn scan_at(
-        &self,
-        target: Target,
-        partitions: &Generations,
-        query: &ScanQuery,
-        call: &Call,
-    ) -> Result<ScanPage> {
-        match target {
-            Target::Local => self.replicas.scan_local(partitions, query, call).await,
-            Target::Remote(node) => {
-                let query = Box::new(ScanQuery { skip: [].into(), ..query.clone() });
-                self.peers
-                    .call(node, &PeerRequest::Scan { partitions: partitions.clone(), query }, call)
-                    .await
-            }
-        }
+        let groups = Vec::from_iter(part.partitions.keys().copied().map(PartitionId::group));
+        self.leaders.attempt_at(&*self.replicas, part.leader, &groups, request, call).await
     }
 }
 
-/// Returns the partitions that an error is about: the one that it names, or all if it names none, for example because
-/// the node could not be reached.
-pub(super) fn failed_partitions(partitions: &Generations, error: &Error) -> Vec<PartitionId> {
-    match partitions.keys().find(|partition| Some(**partition) == error.partition) {
-        Some(partition) => vec![*partition],
-        None => partitions.keys().copied().collect(),
+/// Returns the request for a page from these partitions, none of which is skipped.
+pub(super) fn scan_request(partitions: &Generations, query: &ScanQuery) -> peer::Scan {
+    peer::Scan {
+        partitions: partitions.clone(),
+        query: Box::new(ScanQuery { skip: [].into(), ..query.clone() }),
     }
 }
 
@@ -280,7 +216,6 @@ fn merge(pages: Vec<ScanPage>, reverse: bool, limit: usize) -> ScanPage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replicas::serve::errors::with_partition;
 
     fn page(keys: &[&str], more: bool) -> ScanPage {
         let record = |key: &&str| {
@@ -299,16 +234,6 @@ mod tests {
 
     fn keys(page: &ScanPage) -> Vec<&str> {
         page.records.iter().map(|(key, _)| std::str::from_utf8(key).unwrap()).collect()
-    }
-
-    #[test]
-    fn only_the_partition_that_an_error_names_has_failed() {
-        let partitions = Generations::from([1, 2, 3].map(|id| (PartitionId(id), 1)));
-        let error = Error::new(Reason::ReplicaCorrupted, "corrupted");
-        let failed = |error: Error| failed_partitions(&partitions, &error);
-        assert_eq!(failed(with_partition(error.clone(), PartitionId(2))), [PartitionId(2)]);
-        assert_eq!(failed(with_partition(error.clone(), PartitionId(7))).len(), 3);
-        assert_eq!(failed(error).len(), 3);
     }
 
     fn query(limit: usize) -> ScanQuery {

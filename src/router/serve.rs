@@ -1,5 +1,5 @@
-//! Executes or refuses each [`PeerRequest`]. All of them pass through [`PeerService::serve`], over gRPC and in the
-//! simulation. A request is never forwarded twice.
+//! Has the [`Handler`] of each [`PeerRequest`]. The requests of other nodes first pass the checks of [`PeerService::serve`], over
+//! gRPC and in the simulation.
 
 #[cfg(test)]
 mod tests;
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, Either};
 
 use super::Router;
+use super::txn::Transactions;
 use crate::budget::allowance::Allowance;
 use crate::budget::deadline::Deadlines;
 use crate::budget::fair_share::{Grant, Resource, Share};
@@ -17,20 +18,23 @@ use crate::budget::{Call, User};
 use crate::codec::decode;
 use crate::error::{Result, invalid};
 use crate::kv::txn::response_bytes;
-use crate::kv::{self, Record, Txn};
+use crate::kv::{self, Record};
 use crate::limits::{MESSAGE_BYTES_MAX, OPERATION_BYTES, TXN_BYTES};
+use crate::peer;
 use crate::peer::reply::{Response, for_version};
-use crate::peer::{Header, NodeRequest, PeerRequest, Properties, Records, Shutdown};
-use crate::proto::v1::TxnResponse;
-use crate::request::{Attempt, Consistency, Deadline};
+use crate::peer::{
+    Handler, Header, NodeRequest, PeerRequest, Properties, Records, Request, Shutdown, handlers,
+};
+use crate::replicas::Replicas;
+use crate::request::Attempt;
 use crate::transport::Kind;
-use crate::types::{GroupId, PartitionId};
+use crate::types::GroupId;
 use crate::waits::Waits;
 
 /// The parts above the router.
 pub trait NodeHandler: Sync {
     /// Returns the encoded response.
-    fn handle(&self, request: NodeRequest, deadline: Deadline) -> BoxFuture<'_, Result<Bytes>>;
+    fn handle<'a>(&'a self, request: NodeRequest, call: &'a Call) -> BoxFuture<'a, Result<Bytes>>;
 }
 
 #[derive(Debug, Clone)]
@@ -68,7 +72,7 @@ impl PeerService {
         let Router { view, peers, .. } = &*self.router;
         let (header, request): (Header, PeerRequest) =
             decode("request", &message).or_else(|error| invalid(error.to_string()))?;
-        let Properties { kind, records, shutdown, .. } = request.properties();
+        let Properties { kind, records, shutdown, is_counted, .. } = request.properties();
         view.check_cluster_id(&header.cluster_id)?;
         request.check()?;
         let _running = match shutdown {
@@ -91,14 +95,21 @@ impl PeerService {
         call.allowance = header.allowance;
         call.waits = waits;
 
+        // The records of a page stay reserved while it is read.
+        let collecting = (records == Records::Page).then(|| call.collecting());
+        let handler = self.handle(request, collecting.as_ref().unwrap_or(&call), node);
         let handled = match kind {
-            Kind::Read => Either::Left(deadlines.read(self.handle(request, &call, node))),
+            Kind::Read => Either::Left(deadlines.read(handler)),
             Kind::Write => {
                 peers.check_users_revision(header.users_revision)?;
-                Either::Right(deadlines.write(self.handle(request, &call, node)))
+                Either::Right(deadlines.write(handler))
             }
         };
         let response = handled.await;
+        drop(collecting);
+        if is_counted && let Err(error) = &response {
+            self.router.leaders.metrics.count_refusal(error);
+        }
         if kind == Kind::Read {
             // Check this last, because a token may have been revoked while the read was waiting.
             peers.check_users_revision(header.users_revision)?;
@@ -119,111 +130,97 @@ impl PeerService {
         call: &'a Call,
         node: &'a dyn NodeHandler,
     ) -> BoxFuture<'a, Result<Bytes>> {
-        let Router { view, replicas, leaders, .. } = &*self.router;
+        let replicas = &*self.router.replicas;
         match request {
-            PeerRequest::Write { partition, write, attempt } => boxed(async move {
-                leaders.metrics.count_refusal(self.router.write_here(partition, write, attempt, call).await)
-            }),
-            PeerRequest::Propose { group, command, attempt } => {
-                boxed(self.propose(group, command, attempt, call))
-            }
-            PeerRequest::Get { partition, keys, consistency } => {
-                boxed(self.get(partition, keys, consistency, call))
-            }
-            PeerRequest::Scan { partitions, query } => {
-                boxed(async move { replicas.scan_local(&partitions, &query, call).await })
-            }
-            PeerRequest::Txn { home, txn, attempt } => boxed(self.txn(home, txn, attempt, call)),
-            PeerRequest::Step { partition, step } => boxed(async move {
-                view.require_member()?;
-                replicas.participant(partition, &call.collecting())?.step(step).await
-            }),
-            PeerRequest::Feed(request) => boxed(replicas.feed_local(*request, call)),
-            PeerRequest::Backfill(request) => boxed(async move { replicas.backfill_local(request) }),
-            PeerRequest::State { partition, generation } => {
-                boxed(replicas.state_local(partition, generation, call.deadline))
-            }
-            PeerRequest::KeepSnapshot(keep) => {
-                boxed(async move { Ok(replicas.snapshots.keep(call.user.client(), keep)) })
-            }
-            PeerRequest::GetPinned { id, keys } => {
-                boxed(async move { replicas.read_pinned(&id, keys, &call.collecting()).await })
-            }
-            PeerRequest::CloseSnapshot(number) => boxed(async move {
-                replicas.snapshots.close(call.user.client(), number);
-                Ok(())
-            }),
-            PeerRequest::Membership(group) => boxed(replicas.confirmed_members(group, call.deadline)),
-            PeerRequest::Node(request) => node.handle(request, call.deadline),
+            PeerRequest::Write(request) => boxed(replicas, request, call),
+            PeerRequest::Propose(request) => boxed(replicas, request, call),
+            PeerRequest::Get(request) => boxed(replicas, request, call),
+            PeerRequest::Scan(request) => boxed(replicas, request, call),
+            PeerRequest::Txn(request) => boxed(&*self.router.transactions, request, call),
+            PeerRequest::Step(request) => boxed(replicas, request, call),
+            PeerRequest::Feed(request) => boxed(replicas, request, call),
+            PeerRequest::Backfill(request) => boxed(replicas, request, call),
+            PeerRequest::State(request) => boxed(replicas, request, call),
+            PeerRequest::Membership(request) => boxed(replicas, request, call),
+            PeerRequest::Node(peer::Node { request }) => Box::pin(async { node.handle(request, call).await }),
+            PeerRequest::KeepPins(request) => boxed(replicas, request, call),
+            PeerRequest::GetPinned(request) => boxed(replicas, request, call),
+            PeerRequest::RemovePins(request) => boxed(replicas, request, call),
         }
     }
+}
 
-    /// # Errors
-    /// Returns [`Moved`](crate::error::Reason::Moved) if the partition does not hold all keys of the command. The error names
-    /// the partition that does.
-    async fn propose(
-        &self,
-        group: GroupId,
-        command: Bytes,
-        attempt: Option<Attempt>,
-        call: &Call,
-    ) -> Result<Bytes> {
-        let answer = self.router.replicas.propose_local(group, command.clone(), attempt, call).await;
-        let answer = self.router.leaders.metrics.count_refusal(answer)?;
-        // If the keys have moved, the caller's routing table is outdated. Only this node can name their new partition.
-        if let Some(partition) = group.partition()
-            && let Ok(kv::Response::Moved) = kv::decode_response(&answer)
-            && let Ok(kv::Command::Writes(ops)) = kv::decode_command(&command)
-        {
-            return Err(self.router.view.moved_error(partition, ops.iter().map(|op| &op.key)));
-        }
-        Ok(answer)
+/// Runs a request once the future is polled, and encodes its response.
+pub fn boxed<'a, R: Request + 'a>(
+    handler: &'a impl Handler<R>,
+    request: R,
+    call: &'a Call,
+) -> BoxFuture<'a, Result<Bytes>> {
+    Box::pin(async { handler.run(request, call).await?.into_wire() })
+}
+
+handlers! { Replicas as replicas, call:
+    peer::Write { partition, write, attempt } => replicas.write_local(partition, write, attempt, call).await,
+    peer::Propose { group, command, attempt } => propose(replicas, group, command, attempt, call).await,
+    peer::Get { partition, keys, consistency } => replicas.read_local(partition, &keys, consistency, call).await,
+    peer::Scan { partitions, query } => replicas.scan_local(&partitions, &query, call).await,
+    peer::Step { partition, step } => {
+        replicas.view.require_member()?;
+        // This reserves the answer only until it is returned.
+        replicas.participant(partition, &call.collecting())?.step(step).await
+    },
+    peer::Feed { request } => replicas.feed_local(*request, call).await,
+    peer::Backfill { request } => replicas.backfill_local(request),
+    peer::State { partition, generation } => replicas.state_local(partition, generation, call.deadline).await,
+    peer::Membership { group } => replicas.confirmed_members(group, call.deadline).await,
+    peer::KeepPins { keep } => Ok(replicas.snapshots.keep(call.user.client(), keep)),
+    peer::GetPinned { id, keys } => replicas.read_pinned(&id, keys, call).await,
+    peer::RemovePins { number } => {
+        replicas.snapshots.close(call.user.client(), number);
+        Ok(())
+    },
+}
+
+/// # Errors
+/// Returns [`Moved`](crate::error::Reason::Moved) if the partition does not hold all keys of the command. The error names the
+/// partition that does, which the caller may not know yet.
+async fn propose(
+    replicas: &Replicas,
+    group: GroupId,
+    command: Bytes,
+    attempt: Option<Attempt>,
+    call: &Call,
+) -> Result<Bytes> {
+    let answer = replicas.propose_local(group, command.clone(), attempt, call).await?;
+    if let Some(partition) = group.partition()
+        && let Ok(kv::Response::Moved) = kv::decode_response(&answer)
+        && let Ok(kv::Command::Writes(ops)) = kv::decode_command(&command)
+    {
+        return Err(replicas.view.moved_error(partition, ops.iter().map(|op| &op.key)));
     }
+    Ok(answer)
+}
 
-    async fn get(
-        &self,
-        partition: PartitionId,
-        keys: Vec<Bytes>,
-        consistency: Consistency,
-        call: &Call,
-    ) -> Result<Vec<Option<Record>>> {
-        let call = if keys.len() == 1 { call } else { &call.collecting() };
-        let read = self.router.replicas.read_local(partition, &keys, consistency, call).await;
-        self.router.leaders.metrics.count_refusal(read)?.into_iter().collect()
-    }
-
-    async fn txn(
-        &self,
-        home: PartitionId,
-        txn: Arc<Txn>,
-        attempt: Option<Attempt>,
-        call: &Call,
-    ) -> Result<TxnResponse> {
+handlers! { Transactions as transactions, call:
+    peer::Txn { home, txn, attempt } => {
         // A write has to be refused before its commit. A read is refused at its end, when its whole size is known.
         let mut collecting = call.collecting();
         let mut at_end = Allowance::UNLIMITED;
         if txn.is_read_only() {
             std::mem::swap(&mut collecting.allowance, &mut at_end);
         }
-        self.router.transactions.locate_txn(&txn, &txn.key(), call.deadline).await?;
-        let result = self.router.transactions.txn_here(home, txn, attempt, &collecting).await;
-        let response = self.router.leaders.metrics.count_refusal(result)?;
+        transactions.metadata.cluster_at_version(kv::needed_version_of(&txn), call.deadline).await?;
+        let response = transactions.txn_here(home, txn, attempt, &collecting).await?;
         at_end.check(response_bytes(&response))?;
         Ok(response)
-    }
-}
-
-fn boxed<'a, T: Response + 'a>(
-    handler: impl Future<Output = Result<T>> + Send + 'a,
-) -> BoxFuture<'a, Result<Bytes>> {
-    Box::pin(futures_util::TryFutureExt::map_ok(handler, T::into_wire))
+    },
 }
 
 /// Returns the memory that a request needs in addition to its encoded size.
 fn overhead_bytes(request: &PeerRequest) -> usize {
     match request {
-        PeerRequest::Txn { txn, .. } => TXN_BYTES + txn.accesses().count() * OPERATION_BYTES,
-        PeerRequest::Get { keys, .. } | PeerRequest::GetPinned { keys, .. } => {
+        PeerRequest::Txn(peer::Txn { txn, .. }) => TXN_BYTES + txn.accesses().count() * OPERATION_BYTES,
+        PeerRequest::Get(peer::Get { keys, .. }) | PeerRequest::GetPinned(peer::GetPinned { keys, .. }) => {
             keys.len() * size_of::<Option<Record>>()
         }
         _ => 0,

@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::leaders::Leaders;
-use super::txn::{Part, Transactions, mismatched};
-use super::{PAUSE, Target, is_worth_repeating, with_cause};
+use super::retry::{Rule, is_worth_repeating};
+use super::txn::{Part, Transactions};
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result, refused};
 use crate::kv::Record;
 use crate::kv::txn::snapshot::{Content, Reading, Scope};
-use crate::peer::{PeerRequest, Peers};
+use crate::peer;
+use crate::peer::{Handler, Peers, Request};
 use crate::replicas::Replicas;
 use crate::replicas::snapshots::{PinnedRecord, expired};
 use crate::request::{KeepSnapshot, SnapshotId};
@@ -59,37 +60,25 @@ impl Snapshots {
     /// Pins a scope at one instant during this call.
     pub async fn open(&self, scope: Scope, call: &Call) -> Result<SnapshotId> {
         let _running = self.leaders.enter()?;
-        let mut previous = None;
-        loop {
-            match self.try_to_open(&scope, call).await {
-                Err(error) if self.is_worth_repeating(&error, call) => previous = Some(error),
-                done => return done.map_err(|error| with_cause(error, previous)),
-            }
-            sleep(PAUSE).await;
-        }
-    }
-
-    fn is_worth_repeating(&self, error: &Error, call: &Call) -> bool {
-        (is_worth_repeating(error) || error.reason == Reason::Moved)
-            && Instant::now() + PAUSE < call.deadline
-            && !self.leaders.is_closed()
-            // A restore takes long, and the client should learn why it waits.
-            && self.view.cluster().is_some_and(|cluster| !cluster.state.backups.is_closed())
+        self.leaders.repeat(Rule::Range, call, || self.try_to_open(&scope, call)).await
     }
 
     async fn try_to_open(&self, scope: &Scope, call: &Call) -> Result<SnapshotId> {
         let number = random_id().ok_or_else(|| refused("the operating system has no random numbers"))?;
         let parts = self.parts(scope, number)?;
         let mut unfinished = Unfinished { snapshots: self, number: Some(number), call };
-        let passed = self.transactions.read_at_instant(&parts, false, call).await?;
+        let pinned = |content| if let Content::Pinned(node) = content { Some(node) } else { None };
+        let passed = self.transactions.read_at_instant(&parts, false, pinned, call).await?;
 
         let mut by_node: BTreeMap<NodeId, BTreeMap<PartitionId, u64>> = BTreeMap::new();
-        for (part, opened) in parts.iter().zip(&passed.opened) {
-            let Content::Pinned(node) = opened.content else { return Err(mismatched(part.partition)) };
-            by_node.entry(node).or_default().insert(part.partition, opened.seen.index);
+        for (part, (seen, node)) in parts.iter().zip(&passed.contents) {
+            by_node.entry(*node).or_default().insert(part.partition, seen.index);
         }
         let id = SnapshotId { number, nodes: by_node.keys().copied().collect() };
-        let keep = |(node, indexes)| self.keep(node, KeepSnapshot { id: id.clone(), indexes }, call);
+        let keep = |(node, indexes)| {
+            let keep = KeepSnapshot { id: id.clone(), indexes };
+            self.peers.call(&*self.replicas, node, peer::KeepPins { keep }, call)
+        };
         if try_join_all(by_node.into_iter().map(keep)).await?.contains(&false) {
             return Err(refused("a node has restarted while the snapshot was being opened"));
         }
@@ -114,72 +103,48 @@ impl Snapshots {
         Ok(generations.into_iter().map(part).collect())
     }
 
-    async fn keep(&self, node: NodeId, keep: KeepSnapshot, call: &Call) -> Result<bool> {
-        match target_of(&self.view, node)? {
-            Target::Local => Ok(self.replicas.snapshots.keep(call.user.client(), keep)),
-            Target::Remote(node) => self.peers.call(node, &PeerRequest::KeepSnapshot(keep), call).await,
-        }
-    }
-
     /// Ends a snapshot on the nodes that respond in time.
     pub async fn close(&self, id: &SnapshotId, call: &Call) {
         let call = &call.until(Instant::now() + CLOSE_TIMEOUT);
-        let close = async |node: NodeId| -> Result<()> {
-            match target_of(&self.view, node)? {
-                Target::Local => self.replicas.snapshots.close(call.user.client(), id.number),
-                Target::Remote(node) => {
-                    self.peers.call(node, &PeerRequest::CloseSnapshot(id.number), call).await?
-                }
-            }
-            Ok(())
-        };
-        join_all(id.nodes.iter().copied().map(close)).await;
+        let close =
+            |node: &NodeId| call_pins(&self.leaders, *node, peer::RemovePins { number: id.number }, call);
+        join_all(id.nodes.iter().map(close)).await;
     }
 
     /// Returns the records of the first keys, at least one, and about as many as fit into a message.
     pub async fn get(&self, id: &SnapshotId, keys: &[Bytes], call: &Call) -> Result<Vec<Option<Record>>> {
         let _running = self.leaders.enter()?;
-        loop {
+        let read = || async {
             let call = &call.collecting();
-            match try_join_all(id.nodes.iter().map(|node| self.get_at(*node, id, keys, call))).await {
-                Err(error) if self.is_worth_repeating(&error, call) => sleep(PAUSE).await,
-                found => return merge(found?),
-            }
-        }
-    }
-
-    async fn get_at(
-        &self,
-        node: NodeId,
-        id: &SnapshotId,
-        keys: &[Bytes],
-        call: &Call,
-    ) -> Result<Vec<PinnedRecord>> {
-        let Target::Remote(node) = target_of(&self.view, node)? else {
-            return self.replicas.read_pinned(id, keys.to_vec(), call).await;
+            let request = || peer::GetPinned { id: id.clone(), keys: keys.to_vec() };
+            try_join_all(id.nodes.iter().map(|node| call_pins(&self.leaders, *node, request(), call))).await
         };
-        let request = PeerRequest::GetPinned { id: id.clone(), keys: keys.to_vec() };
-        let found = self.peers.call::<Vec<PinnedRecord>>(node, &request, call).await;
-        let found = found.map_err(|error| error_of_pins(&self.peers, node, error))?;
-        call.reserve(found.iter().flatten().flatten().map(|record| record.value.len()).sum())?;
-        Ok(found)
+        merge(self.leaders.repeat(Rule::Range, call, read).await?)
     }
 }
 
-/// Returns where to send a request for a node that the id of a snapshot names.
-pub(super) fn target_of(view: &ClusterView, node: NodeId) -> Result<Target> {
+/// Runs a request on a node that the id of a snapshot names. If that node is gone, so are its pins, and the client should open a
+/// new snapshot at once.
+pub(super) async fn call_pins<R: Request>(
+    leaders: &Leaders,
+    node: NodeId,
+    request: R,
+    call: &Call,
+) -> Result<R::Response>
+where
+    Replicas: Handler<R>,
+{
+    let Leaders { view, replicas, peers, .. } = leaders;
     if !view.require_cluster()?.state.members.contains_key(&node) {
         return Err(expired("one of its nodes is not a member of this cluster"));
     }
-    let is_local = view.local_member().is_some_and(|member| member.number() == node);
-    Ok(if is_local { Target::Local } else { Target::Remote(node) })
-}
-
-/// Converts the error of a node that has pins. If it is gone, so are they, and the client should open a new snapshot at once.
-pub(super) fn error_of_pins(peers: &Peers, node: NodeId, error: Error) -> Error {
-    match error.reason == Reason::ShuttingDown || is_worth_repeating(&error) && !peers.is_connected(node) {
-        true => expired("one of its nodes has stopped, or can't be reached"),
-        false => error,
+    let is_gone = |error: &Error| {
+        let is_away = view.own_number() != Some(node) && !peers.is_connected(node);
+        error.reason == Reason::ShuttingDown || (is_worth_repeating(error) && is_away)
+    };
+    match peers.call(&**replicas, node, request, call).await {
+        Err(error) if is_gone(&error) => Err(expired("one of its nodes has stopped, or can't be reached")),
+        result => result,
     }
 }
 

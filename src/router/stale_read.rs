@@ -10,12 +10,13 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use rushkv_protocol::error::missing_partitions;
 use tokio::time::{Instant, sleep_until};
 
-use super::scan::{Scans, failed_partitions};
-use super::{Target, is_worth_repeating};
+use super::retry::is_worth_repeating;
+use super::scan::{Scans, scan_request};
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
-use crate::kv;
 use crate::meta::Generations;
+use crate::peer;
+use crate::peer::reply::Found;
 use crate::placement::{self, RoutingTable};
 use crate::request::{Deadline, ScanPage, ScanQuery};
 use crate::router::leaders::Leaders;
@@ -28,34 +29,23 @@ const SLOW_AFTER: Duration = Duration::from_millis(500);
 /// Maximum number of partitions in the error of a scan. The error must fit into the headers of a response.
 const MISSING_MAX: usize = 256;
 
-/// The result for each key of a read.
-type Records = Vec<Result<Option<kv::Record>>>;
-
 impl Leaders {
     /// Sends a read to the replicas of a partition until one of them can read all keys.
-    pub(super) async fn call_replicas<F>(
-        &self,
-        partition: PartitionId,
-        deadline: Deadline,
-        attempt: impl Fn(Target) -> F,
-    ) -> Result<Records>
-    where
-        F: Future<Output = Result<Records>>,
-    {
-        let attempt = move |target: Target, _| {
-            self.metrics.count_attempt(target);
-            attempt(target)
+    pub(super) async fn call_replicas(&self, request: peer::Get, call: &Call) -> Result<Found> {
+        let partition = request.partition;
+        let attempt = |node| {
+            self.metrics.count_attempt(self.view.own_number() == Some(node));
+            self.peers.call(&*self.replicas, node, request.clone(), call)
         };
-        let read = read_in_turn(&self.replica_targets(partition), deadline, attempt).await;
+        let read = read_in_turn(&self.replica_targets(partition), call.deadline, attempt).await;
         read.unwrap_or_else(|| Err(self.view.no_leader(partition.group())))
     }
 
     /// Returns the replicas that can serve a stale read of a partition, in the order in which to try them.
-    fn replica_targets(&self, partition: PartitionId) -> Vec<Target> {
+    fn replica_targets(&self, partition: PartitionId) -> Vec<NodeId> {
         let others = self.other_holders(partition.group()).unwrap_or_default();
-        order_targets(self.replicas.replica(partition).is_some(), others, |node| {
-            self.peers.is_connected(node)
-        })
+        let local = self.replicas.replica(partition).and(self.view.own_number());
+        order_targets(local, others, |node| self.peers.is_connected(node))
     }
 }
 
@@ -75,8 +65,8 @@ impl Scans {
         let targets =
             partitions.keys().map(|partition| (*partition, self.leaders.replica_targets(*partition).into()));
         let targets = targets.collect();
-        let attempt = |target: Target, partitions: Generations| async move {
-            let page = self.scan_at(target, &partitions, query, call).await;
+        let attempt = |target: NodeId, partitions: Generations| async move {
+            let page = self.peers.call(&*self.replicas, target, scan_request(&partitions, query), call).await;
             (target, partitions, page)
         };
         scan_in_turn(partitions, targets, &cluster.routing, call.deadline, attempt).await
@@ -86,17 +76,17 @@ impl Scans {
 /// Sends a read to the first target, and to the next one whenever a target has failed or is slow, until one of them can
 /// read all keys. Returns `None` if there is no target.
 async fn read_in_turn<F>(
-    targets: &[Target],
+    targets: &[NodeId],
     deadline: Deadline,
-    attempt: impl Fn(Target, Deadline) -> F,
-) -> Option<Result<Records>>
+    attempt: impl Fn(NodeId) -> F,
+) -> Option<Result<Found>>
 where
-    F: Future<Output = Result<Records>>,
+    F: Future<Output = Result<Found>>,
 {
-    let mut best: Option<Result<Records>> = None;
+    let mut best: Option<Result<Found>> = None;
     let (mut unasked, mut attempts) = (targets.iter().copied(), FuturesUnordered::new());
     loop {
-        attempts.extend(unasked.next().map(|target| attempt(target, deadline)));
+        attempts.extend(unasked.next().map(&attempt));
         let next_attempt = next_attempt_at(Instant::now(), deadline, unasked.len());
         let result = tokio::select! {
             biased;
@@ -124,20 +114,20 @@ where
 /// attempt reads all partitions with the same target. The pages together contain every partition once.
 async fn scan_in_turn<F>(
     mut unread: Generations,
-    mut targets: BTreeMap<PartitionId, VecDeque<Target>>,
+    mut targets: BTreeMap<PartitionId, VecDeque<NodeId>>,
     routing: &RoutingTable,
     deadline: Deadline,
-    attempt: impl Fn(Target, Generations) -> F,
+    attempt: impl Fn(NodeId, Generations) -> F,
 ) -> Result<Vec<ScanPage>>
 where
-    F: Future<Output = (Target, Generations, Result<ScanPage>)>,
+    F: Future<Output = (NodeId, Generations, Result<ScanPage>)>,
 {
     let (mut pages, mut attempts) = (Vec::new(), FuturesUnordered::new());
     let mut overloaded: BTreeMap<PartitionId, Error> = BTreeMap::new();
     // The partitions to request from their next targets.
     let mut due: Vec<PartitionId> = unread.keys().copied().collect();
     while !unread.is_empty() {
-        let mut parts: BTreeMap<Target, Generations> = BTreeMap::new();
+        let mut parts: BTreeMap<NodeId, Generations> = BTreeMap::new();
         for partition in due.drain(..) {
             let Some(generation) = unread.get(&partition) else { continue };
             if let Some(target) = targets.get_mut(&partition).and_then(VecDeque::pop_front) {
@@ -208,15 +198,23 @@ where
     Err(missing_partitions(&missing))
 }
 
-/// Returns the targets for a partition that has replicas on `others` and, if `is_local` is set, on this node.
+/// Returns the targets for a partition that has replicas on `others`, and perhaps on this node.
 fn order_targets(
-    is_local: bool,
+    local: Option<NodeId>,
     mut others: Vec<NodeId>,
     is_connected: impl Fn(NodeId) -> bool,
-) -> Vec<Target> {
+) -> Vec<NodeId> {
     others.sort_by_cached_key(|node| !is_connected(*node));
-    let local = is_local.then_some(Target::Local);
-    local.into_iter().chain(others.into_iter().map(Target::Remote)).collect()
+    local.into_iter().chain(others).collect()
+}
+
+/// Returns the partitions that an error is about: the one that it names, or all if it names none, for example because
+/// the node could not be reached.
+fn failed_partitions(partitions: &Generations, error: &Error) -> Vec<PartitionId> {
+    match partitions.keys().find(|partition| Some(**partition) == error.partition) {
+        Some(partition) => vec![*partition],
+        None => partitions.keys().copied().collect(),
+    }
 }
 
 /// Returns when to ask the next replica if none responds before then. Returns the deadline if no replica is left to ask
@@ -245,29 +243,40 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+    use crate::kv;
+    use crate::replicas::serve::errors::with_partition;
 
-    const A: Target = Target::Remote(NodeId(1));
-    const B: Target = Target::Remote(NodeId(2));
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
 
     #[test]
     fn the_local_replica_comes_first_and_disconnected_nodes_come_last() {
         let others = || [4, 2, 5, 3].map(NodeId).to_vec();
         let is_connected = |node: NodeId| node == NodeId(2) || node == NodeId(3);
-        let remote = [2, 3, 4, 5].map(|node| Target::Remote(NodeId(node)));
-        assert_eq!(order_targets(false, others(), is_connected), remote);
-        assert_eq!(order_targets(true, others(), is_connected), [&[Target::Local][..], &remote[..]].concat());
+        assert_eq!(order_targets(None, others(), is_connected), [2, 3, 4, 5].map(NodeId));
+        assert_eq!(order_targets(Some(NodeId(9)), others(), is_connected), [9, 2, 3, 4, 5].map(NodeId));
+    }
+
+    #[test]
+    fn only_the_partition_that_an_error_names_has_failed() {
+        let partitions = Generations::from([1, 2, 3].map(|id| (PartitionId(id), 1)));
+        let error = Error::new(Reason::ReplicaCorrupted, "corrupted");
+        let failed = |error: Error| failed_partitions(&partitions, &error);
+        assert_eq!(failed(with_partition(error.clone(), PartitionId(2))), [PartitionId(2)]);
+        assert_eq!(failed(with_partition(error.clone(), PartitionId(7))).len(), 3);
+        assert_eq!(failed(error).len(), 3);
     }
 
     #[tokio::test]
     async fn other_replicas_are_read_after_corrupted_records_and_overloaded_nodes() {
         let corrupted = Error::new(Reason::ReplicaCorrupted, "corrupted");
         let overloaded = Error::new(Reason::Overloaded, "overloaded");
-        let partial: Result<Records> = Ok(vec![Ok(None), Err(corrupted)]);
-        let complete: Result<Records> = Ok(vec![Ok(None), Ok(None)]);
+        let partial: Result<Found> = Ok(vec![Ok(None), Err(corrupted)]);
+        let complete: Result<Found> = Ok(vec![Ok(None), Ok(None)]);
         let results = [partial.clone(), Err(overloaded), complete.clone()];
-        let targets = [Target::Local, Target::Remote(NodeId(2)), Target::Remote(NodeId(3))];
+        let targets = [1, 2, 3].map(NodeId);
         let deadline = Instant::now() + Duration::from_secs(30);
-        let attempt = |target: Target, _: Deadline| {
+        let attempt = |target: NodeId| {
             let at = targets.iter().position(|one| *one == target).unwrap();
             std::future::ready(results[at].clone())
         };
@@ -279,7 +288,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_replica_can_respond_until_the_deadline() {
         let read = |seconds: [u64; 2]| async move {
-            let attempt = |target: Target, _: Deadline| async move {
+            let attempt = |target: NodeId| async move {
                 sleep(Duration::from_secs(seconds[usize::from(target == B)])).await;
                 Ok(vec![Ok(None)])
             };
@@ -287,7 +296,7 @@ mod tests {
             let result = read_in_turn(&[A, B], started + Duration::from_secs(5), attempt).await;
             (result, started.elapsed().as_secs())
         };
-        let found: Option<Result<Records>> = Some(Ok(vec![Ok(None)]));
+        let found: Option<Result<Found>> = Some(Ok(vec![Ok(None)]));
         assert_eq!(read([4, 60]).await, (found.clone(), 4));
         assert_eq!(read([60, 0]).await, (found, 0), "a replica that hangs delays the read only briefly");
     }
@@ -303,7 +312,7 @@ mod tests {
             keys.find(|key| partition_of(key) == partition).unwrap()
         };
         let keys = [0, 1].map(|id| key_of(PartitionId(id)));
-        let attempt = |target: Target, partitions: Generations| {
+        let attempt = |target: NodeId, partitions: Generations| {
             let version = seconds[usize::from(target == B)];
             let record = kv::Record {
                 value: "".into(),

@@ -126,8 +126,8 @@ async fn commands_that_need_a_newer_cluster_version_are_rejected() {
         .propose_local(group, kv::encode_command(&kv::Command::ComputeHash), None, &Call::internal(soon()))
         .await
         .unwrap_err();
-    let describe = crate::peer::PeerRequest::Node(crate::peer::NodeRequest::Describe);
-    let sent = node.router.peers.ask::<()>(crate::types::NodeId(2), describe, soon()).await.unwrap_err();
+    let describe = crate::peer::Describe {};
+    let sent = node.router.peers.ask(crate::types::NodeId(2), describe, soon()).await.unwrap_err();
     let share = crate::budget::fair_share::tests::pools(1 << 20).share(None, None);
     let deadlines = crate::budget::deadline::Deadlines::new(Instant::now(), Duration::from_secs(20));
     let served = node.peer_service.serve(Bytes::new(), &share, deadlines, Arc::default(), &*node).await;

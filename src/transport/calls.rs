@@ -1,4 +1,4 @@
-//! The connections and the pipeline for calls that don't carry Raft messages.
+//! The connections and the pipelines for calls that don't carry Raft messages.
 
 use bytes::Bytes;
 use rushkv_protocol::pipeline::{Requests, Service};

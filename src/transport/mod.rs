@@ -123,8 +123,8 @@ struct Peer {
     dialer: Arc<Dialer>,
     /// For calls that don't carry Raft messages, by their [`Traffic`]. Created on first use; `None` if the address is invalid.
     channels: [OnceLock<Option<Channel>>; 3],
-    /// For forwarded calls, on the connection for [`Traffic::Calls`].
-    pipeline: Pipeline<Forward>,
+    /// One on each of the channels.
+    pipelines: [Pipeline<Forward>; 3],
 }
 
 impl Transport {
@@ -297,7 +297,7 @@ impl Transport {
             tasks,
             dialer: self.dialer.clone(),
             channels: Default::default(),
-            pipeline: Pipeline::new(FORWARDED_CALLS_MAX),
+            pipelines: std::array::from_fn(|_| Pipeline::new(FORWARDED_CALLS_MAX)),
         }
     }
 
@@ -350,14 +350,20 @@ impl Transport {
         self.peers().get(&node)?.channel(traffic).cloned()
     }
 
-    /// Sends an encoded request through the pipeline to a peer. Returns `None` if it needs its own stream. Must be called
+    /// Sends an encoded request through a pipeline to a peer. Returns `None` if it needs its own stream. Must be called
     /// within a Tokio runtime.
-    pub fn forward(&self, node: NodeId, request: &Bytes, timeout: Duration) -> Option<PendingCall<Forward>> {
+    pub fn forward(
+        &self,
+        node: NodeId,
+        traffic: Traffic,
+        request: &Bytes,
+        timeout: Duration,
+    ) -> Option<PendingCall<Forward>> {
         let peers = self.peers();
         let peer = peers.get(&node)?;
-        let channel = peer.channel(Traffic::Calls)?;
+        let channel = peer.channel(traffic)?;
         let open = || (GatedChannel(channel.clone()), MetadataMap::new());
-        peer.pipeline.start(|| request.clone(), request.len(), timeout, open)
+        peer.pipelines[traffic as usize].start(|| request.clone(), request.len(), timeout, open)
     }
 
     /// Returns the `host:port` of a peer.

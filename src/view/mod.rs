@@ -99,6 +99,11 @@ impl ClusterView {
         self.local_member.borrow().clone()
     }
 
+    /// Returns the number of this node, once it is a member.
+    pub(crate) fn own_number(&self) -> Option<NodeId> {
+        self.local_member.borrow().as_ref().map(|member| member.number())
+    }
+
     pub(crate) fn cluster(&self) -> Option<Arc<Cluster>> {
         self.cluster.borrow().clone()
     }
@@ -246,11 +251,7 @@ impl ClusterView {
     }
 
     pub(crate) fn no_leader(&self, group: GroupId) -> Error {
-        let name = match group {
-            GroupId::META => "group 0".to_string(),
-            GroupId(number) => format!("partition {}", PartitionId(number - 1)),
-        };
-        Error::new(Reason::Unavailable, format!("node \"{}\" does not know the leader of {name}", self.name))
+        refused(format!("node \"{}\" does not know the leader of {}", self.name, group.name()))
     }
 
     /// Returns the error for a call to a partition that does not hold all of `keys`.

@@ -133,7 +133,7 @@ async fn the_local_administrator_creates_users_whose_url_is_sufficient() {
 }
 
 mod slow {
-    use rushkv::peer::{NodeRequest, PeerRequest};
+    use rushkv::peer::Describe;
     use rushkv_testkit::peer::Peer;
     use tokio::time::{Duration, Instant, sleep};
 
@@ -198,7 +198,7 @@ mod slow {
         let mut peer = Peer::new(cluster.nodes[0].channel(), &cluster_id);
         peer.header.users_revision = 2;
         let reported = Instant::now();
-        peer.call::<v1::DescribeResponse>(PeerRequest::Node(NodeRequest::Describe)).await.unwrap();
+        peer.call(Describe {}).await.unwrap();
         while !root.cluster_info().await.unwrap().problems.iter().any(|it| it.reason == "USERS_OUTDATED") {
             assert!(reported.elapsed() < WAIT_MAX);
             sleep(Duration::from_millis(100)).await;

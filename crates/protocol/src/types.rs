@@ -41,6 +41,11 @@ impl GroupId {
     pub fn partition(self) -> Option<PartitionId> {
         self.0.checked_sub(1).map(PartitionId)
     }
+
+    /// Returns the name of this group in messages.
+    pub fn name(self) -> String {
+        self.partition().map_or_else(|| "group 0".into(), |partition| format!("partition {partition}"))
+    }
 }
 
 impl PartitionId {

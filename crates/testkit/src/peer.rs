@@ -3,8 +3,8 @@
 use rushkv::codec::encode;
 use rushkv::error::{Happened, Result, from_status};
 use rushkv::kv::Record;
-use rushkv::peer::reply::{Response, from_reply};
-use rushkv::peer::{Header, PeerRequest};
+use rushkv::peer::reply::from_reply;
+use rushkv::peer::{self, Header, Request};
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::peer_client::PeerClient;
 use rushkv::proto::v1::{LocateKeyRequest, PeerCall};
@@ -22,21 +22,19 @@ impl Peer {
         Peer { channel, header: Header { cluster_id: cluster_id.into(), ..Header::default() } }
     }
 
-    pub async fn call<T: Response>(&self, request: PeerRequest) -> Result<T> {
-        let call = PeerCall { request: encode(&(&self.header, request)), ..PeerCall::default() };
+    pub async fn call<R: Request>(&self, request: R) -> Result<R::Response> {
+        let call = PeerCall { request: encode(&(&self.header, request.into_wire())), ..PeerCall::default() };
         let reply = PeerClient::new(self.channel.clone()).call(call).await;
         from_reply(reply.map_err(|status| from_status(&status, Happened::Unknown))?.into_inner())
     }
 
     pub async fn propose(&self, group: u32, command: bytes::Bytes) -> Result<bytes::Bytes> {
-        self.call(PeerRequest::Propose { group: rushkv::types::GroupId(group), command, attempt: None }).await
+        self.call(peer::Propose { group: rushkv::types::GroupId(group), command, attempt: None }).await
     }
 
     pub async fn get(&self, partition: u32, key: &str, consistency: Consistency) -> Result<Option<Record>> {
         let keys = vec![key.to_string().into()];
-        let mut records: Vec<_> =
-            self.call(PeerRequest::Get { partition: PartitionId(partition), keys, consistency }).await?;
-        Ok(records.remove(0))
+        self.call(peer::Get { partition: PartitionId(partition), keys, consistency }).await?.remove(0)
     }
 
     /// Returns the number of the partition that holds a key.

@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use rushkv_protocol::token::{TokenHash, USER_HEADER, is_same_header};
 use tokio::sync::watch;

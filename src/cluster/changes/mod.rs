@@ -21,6 +21,7 @@ use crate::cluster::settings::ClusterSettings;
 use crate::cluster::status::ClusterStatus;
 use crate::error::{Error, Reason, Result};
 use crate::meta::{self, Actor, Command, Presence};
+use crate::peer;
 use crate::proto::v1;
 use crate::replicas::{Local, Replicas};
 use crate::router::Router;
@@ -313,7 +314,7 @@ impl Changes {
             local_member.meta.read(deadline).await.map_err(|_| no_leader())?;
             self.view.metadata()?.epoch.0
         } else {
-            let answer = self.router.peers.describe(leader, deadline).await.ok();
+            let answer = self.router.peers.ask(leader, peer::Describe {}, deadline).await.ok();
             let leads =
                 |it: &v1::DescribeResponse| it.node.as_ref().is_some_and(|node| node.is_group0_leader);
             answer.filter(leads).ok_or_else(no_leader)?.epoch

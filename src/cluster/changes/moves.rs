@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::{Changes, DESCRIBE_TIMEOUT, progress};
 use crate::error::{Error, Reason, Result};
 use crate::meta::{Actor, Command, MoveControl};
+use crate::peer;
 use crate::proto::v1;
 use crate::raft::Role;
 use crate::types::{Epoch, NodeId, PartitionId};
@@ -46,12 +47,14 @@ impl Changes {
         self.view.require_member()?;
         let cluster = self.view.require_cluster()?;
         let state = &cluster.state;
-        let own = self.view.local_member().map(|local_member| local_member.number());
+        let own = self.view.own_number();
         let deadline = Instant::now() + DESCRIBE_TIMEOUT;
         let others: Vec<NodeId> =
             state.members.keys().copied().filter(|number| Some(*number) != own).collect();
-        let answers =
-            join_all(others.iter().copied().map(|number| self.router.peers.describe(number, deadline))).await;
+        let answers = join_all(
+            others.iter().copied().map(|number| self.router.peers.ask(number, peer::Describe {}, deadline)),
+        )
+        .await;
         // A node that has just joined is connected before it can describe itself.
         let running = (others.into_iter().zip(&answers))
             .filter(|(number, answer)| answer.is_ok() || self.router.peers.is_connected(*number))
@@ -102,7 +105,7 @@ impl Changes {
     pub fn led_moves(&self) -> Vec<v1::Move> {
         let Some(cluster) = self.view.cluster() else { return Vec::new() };
         let replicas = self.replicas.all();
-        let own = self.view.local_member().map(|local_member| local_member.number());
+        let own = self.view.own_number();
         let is_connected = |number| Some(number) == own || self.router.peers.is_connected(number);
         let led = replicas.iter().filter_map(|(id, replica)| {
             let status = replica.group.status();

@@ -16,6 +16,7 @@ use crate::cluster::settings::ClusterSettings;
 use crate::cluster::status::ClusterStatus;
 use crate::error::Reason;
 use crate::meta::{self, Command, Presence, Setting};
+use crate::peer;
 use crate::problem::kinds;
 use crate::proto::v1::{self, ReplicaRole};
 use crate::replicas::{Local, Replicas};
@@ -220,7 +221,7 @@ impl Healer {
 
     /// Returns the reports of all members that respond in time, including this one.
     pub(crate) async fn reports(&self, state: &meta::State) -> BTreeMap<NodeId, Report> {
-        let Some(me) = self.view.local_member().map(|local_member| local_member.number()) else {
+        let Some(me) = self.view.own_number() else {
             return BTreeMap::new();
         };
         let deadline = Instant::now() + REPORT_TIMEOUT;
@@ -228,7 +229,7 @@ impl Healer {
         // Without a connection, a request would only wait for its deadline.
         let asked =
             others.filter(|number| self.router.peers.is_connected(**number)).map(|number| async move {
-                let answer = self.router.peers.describe(*number, deadline).await.ok()?;
+                let answer = self.router.peers.ask(*number, peer::Describe {}, deadline).await.ok()?;
                 let halted =
                     answer.problems.iter().filter(|problem| problem.reason == kinds::PARTITION_HALTED.reason);
                 let halted =

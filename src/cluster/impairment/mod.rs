@@ -43,7 +43,7 @@ pub(crate) async fn run(
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for number in 0.. {
         tick.tick().await;
-        let Some(me) = view.local_member().map(|me| me.number()) else { continue };
+        let Some(me) = view.own_number() else { continue };
         let started = Instant::now();
         let impairments = transport.impairments();
         let before = impairments.own();

@@ -198,11 +198,6 @@ impl Membership {
         let dir = self.data_dir.path().to_path_buf();
         crate::runtime::try_blocking(move || FENCE.write(&dir, &fence)).await.map_err(refused)
     }
-
-    /// Returns whether the node with this disk id was removed from this node's cluster.
-    pub(in crate::cluster) fn has_removed(&self, disk_id: &str) -> bool {
-        self.view.cluster().is_some_and(|cluster| has_removed(&cluster.state, disk_id))
-    }
 }
 
 /// Returns the problem of a node with this fence, or `None` if the node is not fenced.
@@ -234,11 +229,6 @@ fn expects(caller: &v1::PeerState, node: &v1::Member) -> bool {
     !caller.cluster_id.is_empty() && !caller.is_excluded && caller.members.iter().any(is_replaced)
 }
 
-/// Returns whether the node with this disk id used to be a member and was removed.
-pub(in crate::cluster) fn has_removed(state: &meta::State, disk_id: &str) -> bool {
-    !disk_id.is_empty() && state.removed.values().any(|former| former.disk_id == disk_id)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -250,15 +240,6 @@ mod tests {
             disk_id: disk_id.into(),
             ..v1::Member::default()
         }
-    }
-
-    #[test]
-    fn only_the_removed_disk_is_removed() {
-        let mut state = meta::State::default();
-        let former = meta::RemovedMember { name: "node3".into(), disk_id: "d3".into() };
-        state.removed.insert(NodeId(3), former);
-        assert!(has_removed(&state, "d3"));
-        assert!(!has_removed(&state, "d4") && !has_removed(&state, ""));
     }
 
     #[test]

@@ -74,7 +74,7 @@ impl Membership {
 
     /// Returns whether every member is connected, and group 0 has this node's current announcement.
     fn is_up_to_date(&self, state: &meta::State) -> bool {
-        let Some(me) = self.view.local_member().map(|local_member| local_member.number()) else {
+        let Some(me) = self.view.own_number() else {
             return true;
         };
         let own = self.own_announcement(state);

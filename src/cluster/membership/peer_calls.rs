@@ -16,7 +16,7 @@ impl Membership {
             .local_member()
             .is_some_and(|me| me.identity.former_cluster_ids.contains(&from.cluster_id));
         let caller = from.node.unwrap_or_default();
-        let removed = self.has_removed(&caller.disk_id);
+        let removed = self.view.cluster().is_some_and(|cluster| cluster.state.has_removed(&caller.disk_id));
         let greeting = self.replicas.lineage.greeting(Some(NodeId(caller.number)));
         v1::HelloResponse {
             peer_state: Some(v1::PeerState { greeting, ..self.peer_state() }),

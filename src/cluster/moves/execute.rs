@@ -15,7 +15,7 @@ use super::plan::{MoveStep, Observed, Present, decide, desired_while_halted, rep
 use crate::cluster::impairment::level::Rank;
 use crate::dev_build;
 use crate::meta::{self, MemberState};
-use crate::peer::PeerRequest;
+use crate::peer;
 use crate::raft::{Group, MembershipError, Removed, Role, Status};
 use crate::replicas::{Confirmed, Replica};
 use crate::types::{GroupId, LogKey, NodeId, PartitionId, ReplicaId};
@@ -303,9 +303,8 @@ impl Reconciler {
         let nodes: BTreeSet<NodeId> = holders.map(|replica| replica.node()).collect();
         let deadline = Instant::now() + QUERY_TIMEOUT;
         let others = nodes.into_iter().filter(|node| *node != key.replica.node());
-        let asked = others.map(|node| {
-            self.router.peers.ask::<Confirmed>(node, PeerRequest::Membership(key.group), deadline)
-        });
+        let asked =
+            others.map(|node| self.router.peers.ask(node, peer::Membership { group: key.group }, deadline));
         // A stale leader may respond, too. The current leader has the highest term.
         join_all(asked).await.into_iter().flatten().max_by_key(|word| word.term)
     }

@@ -162,8 +162,7 @@ impl Reconciler {
     /// Returns the replicas that were destroyed on this node.
     fn destroyed_replicas(&self) -> Result<BTreeSet<(PartitionId, ReplicaId)>> {
         let keys = self.replicas.store.destroyed_replicas().map_err(refused)?;
-        let data = keys.into_iter().filter_map(|key| Some((key.group.0.checked_sub(1)?, key.replica)));
-        Ok(data.map(|(number, replica)| (PartitionId(number), replica)).collect())
+        Ok(keys.into_iter().filter_map(|key| Some((key.group.partition()?, key.replica))).collect())
     }
 
     /// Reports new groups to group 0. Returns whether anything is left to do. `since` contains the time at which this node

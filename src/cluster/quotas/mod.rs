@@ -16,7 +16,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, sleep};
 
 use crate::meta::TokenIndex;
-use crate::peer::{NodeRequest, PeerRequest, Peers};
+use crate::peer;
+use crate::peer::Peers;
 use crate::proto::v1::QuotaUsage;
 use crate::replicas::quotas::UsageReport;
 use crate::replicas::{Local, Replica, Replicas};
@@ -112,11 +113,7 @@ pub(crate) async fn collect(quotas: Weak<Quotas>) {
         for &node in state.members.keys().filter(|node| **node != me.number() && asked.insert(**node)) {
             let peers = quotas.peers.clone();
             responses.push(async move {
-                let report = peers.ask::<UsageReport>(
-                    node,
-                    PeerRequest::Node(NodeRequest::Usage),
-                    Instant::now() + REPORT_TIMEOUT,
-                );
+                let report = peers.ask(node, peer::Usage {}, Instant::now() + REPORT_TIMEOUT);
                 // Health reports a node that does not respond.
                 (node, report.await.unwrap_or_default())
             });

@@ -101,7 +101,7 @@ struct Replica {
 
 impl Replica {
     fn number(&self) -> Option<u32> {
-        self.key.map(|key| key.group.0 - 1)
+        Some(self.key?.group.partition()?.0)
     }
 
     /// A replica whose number is lost could belong to any partition.

@@ -30,6 +30,7 @@ use crate::cluster::settings::ClusterSettings;
 use crate::cluster::users::expiry;
 use crate::error::{Error, Reason, Result};
 use crate::meta::{self, MemberState, Presence, TokenIndex};
+use crate::peer;
 use crate::problem::{Problem, kinds, name_nodes};
 use crate::proto::v1;
 use crate::replicas::{Local, Replicas};
@@ -149,8 +150,9 @@ impl ClusterStatus {
         let state = &cluster.state;
         let deadline = Instant::now() + DESCRIBE_TIMEOUT;
         let others = state.members.keys().copied().filter(|number| *number != local_member.number());
-        let asked =
-            others.map(|number| async move { (number, self.router.peers.describe(number, deadline).await) });
+        let asked = others.map(|number| async move {
+            (number, self.router.peers.ask(number, peer::Describe {}, deadline).await)
+        });
         let mut responses: BTreeMap<NodeId, v1::Node> = BTreeMap::new();
         let mut led: BTreeMap<PartitionId, v1::Partition> = BTreeMap::new();
         let mut problems = self.reported_problems();

@@ -141,12 +141,8 @@ impl ClusterStatus {
 
     /// Returns the groups that this node leads, with their desired members.
     fn led_groups(&self) -> Vec<(LogKey, Desired, Status)> {
-        let (Some(cluster), Some(local_member)) = (self.view.cluster(), self.view.local_member()) else {
-            return Vec::new();
-        };
-        let data =
-            self.replicas.all().into_iter().map(|(_, replica)| (replica.group.key(), replica.group.status()));
-        let groups = data.chain([(local_member.meta.key(), local_member.meta.status())]);
+        let Some(cluster) = self.view.cluster() else { return Vec::new() };
+        let groups = self.replicas.groups().into_iter().map(|group| (group.key(), group.status()));
         let led = groups.filter(|(_, status)| status.role == Role::Leader);
         let with_desired = |(key, status): (LogKey, Status)| {
             let mut desired = cluster.state.desired(key.group)?;
@@ -238,16 +234,15 @@ impl ClusterStatus {
                 let message = format!("the metadata group lacks a replica: {why}");
                 problems.push(Problem::new(kinds::GROUP0_DEGRADED, message).report(&[&name], since));
             }
-            let partitions: Vec<u32> = groups.iter().filter_map(|group| group.0.checked_sub(1)).collect();
-            let numbers: Vec<String> = partitions.iter().map(u32::to_string).collect();
+            let partitions: Vec<PartitionId> = groups.iter().filter_map(|group| group.partition()).collect();
+            let numbers: Vec<String> = partitions.iter().map(|id| id.0.to_string()).collect();
             let message = match &numbers[..] {
                 [] => continue,
                 [one] => format!("partition {one} lacks a replica: {why}"),
                 many => format!("partitions {} lack a replica: {why}", many.join(", ")),
             };
             let problem = Problem::new(kinds::PARTITION_DEGRADED, message);
-            problems
-                .push(problem.in_partitions(partitions.into_iter().map(PartitionId)).report(&[&name], since));
+            problems.push(problem.in_partitions(partitions).report(&[&name], since));
         }
         problems
     }

@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::error::Result;
-use crate::peer::{NodeRequest, PeerRequest, Peers};
+use crate::peer;
+use crate::peer::Peers;
 use crate::placement::RoutingTable;
 use crate::proto::v1;
 use crate::replicas::{Local, Replicas};
@@ -145,7 +146,7 @@ impl Top {
         let others = state.members.iter().filter(|(_, member)| member.name != self.view.name());
         let reports = others.map(|(node, member)| async {
             let missing = v1::NodeLoad { node: member.name.clone(), ..v1::NodeLoad::default() };
-            let report = self.peers.ask(*node, PeerRequest::Node(NodeRequest::Top), deadline).await;
+            let report = self.peers.ask(*node, peer::Top {}, deadline).await;
             report.unwrap_or(v1::TopResponse { nodes: vec![missing], ..v1::TopResponse::default() })
         });
         let mut top = self.of_node();

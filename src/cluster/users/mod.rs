@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::{self, Actor, QuotaUpdate, TokenIndex, User, UserChange};
+use crate::peer;
 use crate::proto::v1;
 use crate::replicas::Local;
 use crate::router::Router;
@@ -382,7 +383,7 @@ impl UserDirectory {
                 loop {
                     let known = match *number == me {
                         true => self.users_revision(),
-                        false => match self.router.peers.describe(*number, until).await {
+                        false => match self.router.peers.ask(*number, peer::Describe {}, until).await {
                             Ok(answer) => answer.users_revision,
                             Err(_) => return false,
                         },

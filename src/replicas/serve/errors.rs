@@ -47,10 +47,7 @@ impl Replicas {
     }
 
     pub(in crate::replicas) fn proposal_error(&self, group: GroupId, error: ProposeError) -> Error {
-        let what = match group {
-            GroupId::META => "group 0".to_string(),
-            GroupId(number) => format!("partition {}", PartitionId(number - 1)),
-        };
+        let what = group.name();
         match error {
             ProposeError::NotLeader { leader } => self.not_leader(group, leader),
             ProposeError::Damaged(_) => Error::new(Reason::ReplicaCorrupted, format!("{what}: {error}")),
@@ -73,7 +70,7 @@ impl Replicas {
     /// Returns the error for a write that was not carried out, because an earlier attempt may have taken effect. If the
     /// client knows that there was no earlier attempt, it can send the write again with the revision in the metadata.
     pub(super) fn forgotten_error(&self, group: GroupId, applied: u64) -> Error {
-        let partition = PartitionId(group.0.saturating_sub(1));
+        let partition = group.partition().unwrap_or_default();
         let assignments =
             self.replica(partition).map(|replica| replica.totals.assignments()).unwrap_or_default();
         // Without an assignment, the partition has never had any writes.
@@ -115,8 +112,8 @@ impl Replicas {
     /// node that forwarded the call can retry there.
     pub(super) fn not_leader(&self, group: GroupId, leader: Option<ReplicaId>) -> Error {
         let mut error = self.view.no_leader(group);
-        if let Some(partition) = group.0.checked_sub(1) {
-            error = error.with(PARTITION, partition);
+        if let Some(partition) = group.partition() {
+            error = error.with(PARTITION, partition.0);
         }
         match leader {
             Some(leader) => {

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::budget::Call;
 use crate::codec::Malformed;
 use crate::error::{Error, Reason, Result};
-use crate::kv::{self, Write};
+use crate::kv::{self, Outcome, Write};
 use crate::meta;
 use crate::raft::{Demand, Needs, Procedure, ProposeError, Recalled, Request};
 use crate::replicas::costs::Charge;
@@ -49,8 +49,38 @@ impl Replicas {
         answer.map_err(|error| self.proposal_error(group, error))
     }
 
+    /// Writes one key in a partition that this node leads.
+    pub(crate) async fn write_local(
+        &self,
+        partition: PartitionId,
+        write: Write,
+        attempt: Option<Attempt>,
+        call: &Call,
+    ) -> Result<Outcome> {
+        let key = write.key.clone();
+        let command = kv::Command::Writes(vec![write]);
+        let encoded = kv::encode_command(&command);
+        let answer = self.propose_to_partition(partition, command, encoded, attempt, call).await?;
+        self.outcomes(partition, [key].iter(), &answer)?.remove(0)
+    }
+
+    /// Decodes a partition's response to the writes of `keys`, which has an outcome for each.
+    pub(crate) fn outcomes<'a>(
+        &self,
+        partition: PartitionId,
+        keys: impl ExactSizeIterator<Item = &'a Bytes>,
+        answer: &Bytes,
+    ) -> Result<Vec<Result<Outcome>>> {
+        match kv::decode_response(answer) {
+            Ok(kv::Response::Outcomes(all)) if all.len() == keys.len() => {
+                Ok(all.into_iter().map(|one| Ok(one?)).collect())
+            }
+            other => Err(self.refusal(partition, other, keys)),
+        }
+    }
+
     /// Checks a command, and proposes its encoded form to a partition that this node leads.
-    pub(crate) async fn propose_to_partition(
+    async fn propose_to_partition(
         &self,
         partition: PartitionId,
         command: kv::Command,
@@ -156,7 +186,7 @@ impl Replicas {
 
     /// Looks up a request from before the split that created `child`. The parent has its replicas on the same nodes.
     fn recall_from_parent(&self, child: &Replica, attempt: Attempt, command: &[u8]) -> Recalled {
-        let child = child.group.key().group.0.checked_sub(1);
+        let child = child.group.key().group.partition().map(|partition| partition.0);
         let recalled = self.all().into_iter().find_map(|(_, parent)| {
             let (since, _) =
                 parent.totals.assignments().generations().find(|(_, range)| range.child == child)?;

@@ -8,9 +8,9 @@ use prometheus::{Histogram, Registry};
 use tokio::time::Instant;
 
 use crate::error::{Result, refused};
+use crate::raft::Group;
 use crate::registry::RegistryExt as _;
 use crate::replicas::Replicas;
-use crate::types::{GroupId, LogKey, PartitionId};
 
 /// Maximum time until an applied entry is covered by a checkpoint.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
@@ -31,27 +31,6 @@ pub(crate) fn register(registry: &Registry) -> prometheus::Result<Histogram> {
         "Duration of checkpoints, which make the engine durable so that the log can be purged.",
         &[0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0],
     )
-}
-
-impl Replicas {
-    /// Returns why a replica on this node can't be read, or `None` if it can.
-    fn damage_of(&self, key: LogKey) -> Option<String> {
-        match key.group {
-            GroupId::META => self.view.local_member()?.meta.damage().map(str::to_string),
-            GroupId(group) => self.replica(PartitionId(group - 1))?.group.damage().map(str::to_string),
-        }
-    }
-
-    fn holds(&self, key: LogKey) -> bool {
-        match key.group {
-            GroupId::META => {
-                self.view.local_member().is_some_and(|local_member| local_member.meta.key() == key)
-            }
-            GroupId(group) => {
-                self.replica(PartitionId(group - 1)).is_some_and(|replica| replica.group.key() == key)
-            }
-        }
-    }
 }
 
 pub(crate) async fn watch_log(replicas: Weak<Replicas>, wal: crate::wal::Wal) {
@@ -123,9 +102,8 @@ impl Replicas {
         let store = self.store.clone();
         let reached = crate::runtime::try_blocking(move || store.checkpoint()).await?;
         let is_low = self.disk.is_low();
-        let meta = self.view.local_member().map(|local_member| local_member.meta.lagging_entries());
-        let data = self.all().into_iter().map(|(_, replica)| replica.group.lagging_entries());
-        let lagging_entries_max = self.memory.lagging_entries_per_group(data.chain(meta).collect());
+        let lagging = self.groups().iter().map(Group::lagging_entries).collect();
+        let lagging_entries_max = self.memory.lagging_entries_per_group(lagging);
         // While a slow node receives a large replica, the log can grow beyond its usual limit. It may use half of the
         // disk space that this node can spare.
         let used_bytes = self.disk.reserve_bytes.saturating_mul(2).saturating_add(self.wal.disk_bytes());
@@ -134,27 +112,12 @@ impl Replicas {
             replica.group.set_snapshot_log_bytes(replica.totals.bytes().min(spare_bytes));
         }
         for (key, applied) in reached {
-            let Some(applied) = applied else {
-                continue;
-            };
-            let noted = match key.group {
-                GroupId::META => match self.view.local_member() {
-                    Some(local_member) if local_member.meta.key() == key => {
-                        local_member.meta.checkpointed(applied, is_low, lagging_entries_max).await
-                    }
-                    _ => Ok(()),
-                },
-                GroupId(group) => match self.replica(PartitionId(group - 1)) {
-                    Some(replica) if replica.group.key() == key => {
-                        replica.group.checkpointed(applied, is_low, lagging_entries_max).await
-                    }
-                    _ => Ok(()),
-                },
-            };
-            match noted {
+            let held = || self.with_group(key.group, Group::clone).filter(|group| group.key() == key);
+            let Some((group, applied)) = held().zip(applied) else { continue };
+            match group.checkpointed(applied, is_low, lagging_entries_max).await {
                 Ok(()) => {}
                 // The replica was destroyed in the meantime, or it is quarantined.
-                Err(error) if !self.holds(key) || self.damage_of(key).is_some() => {
+                Err(error) if held().is_none_or(|group| group.damage().is_some()) => {
                     tracing::info!(%key, %error, "log not purged: its replica has stopped");
                 }
                 Err(error) => return Err(error.to_string()),
@@ -165,9 +128,7 @@ impl Replicas {
 
     /// Returns a number that changes whenever an entry is applied.
     fn applied_sum(&self) -> u64 {
-        let meta = self.view.local_member().and_then(|local_member| local_member.meta.status().applied);
-        let data = self.all().into_iter().map(|(_, replica)| replica.group.status().applied);
-        data.chain([meta]).flatten().map(|id| id.index).sum()
+        self.groups().iter().filter_map(|group| group.status().applied).map(|id| id.index).sum()
     }
 
     /// Makes the state of group 0 durable in the engine, including the members' addresses. If all nodes are killed at

@@ -8,7 +8,6 @@ use tokio::sync::watch;
 
 use crate::replicas::Replicas;
 use crate::transport::ConnectionCounts;
-use crate::types::NodeId;
 
 pub(crate) async fn run(replicas: Weak<Replicas>, mut reached: watch::Receiver<ConnectionCounts>) {
     let mut known = reached.borrow_and_update().clone();
@@ -16,17 +15,10 @@ pub(crate) async fn run(replicas: Weak<Replicas>, mut reached: watch::Receiver<C
         let now = reached.borrow_and_update().clone();
         let Some(replicas) = replicas.upgrade() else { return };
         for (peer, _) in now.iter().filter(|(peer, count)| known.get(peer) != Some(count)) {
-            reset_backoff(&replicas, *peer).await;
+            for group in replicas.groups() {
+                group.resume_replication(*peer).await;
+            }
         }
         known = now;
-    }
-}
-
-async fn reset_backoff(replicas: &Replicas, peer: NodeId) {
-    if let Some(local_member) = replicas.view.local_member() {
-        local_member.meta.resume_replication(peer).await;
-    }
-    for (_, replica) in replicas.all() {
-        replica.group.resume_replication(peer).await;
     }
 }

@@ -15,11 +15,11 @@ use crate::kv::feed::{Detail, Query};
 use crate::kv::txn::AttemptId;
 use crate::kv::txn::snapshot::{Hold, Open, Reading, Scope, Validity};
 use crate::kv::txn::steps::{Answer, Prepare, Step};
-use crate::kv::{Keys, Write};
+use crate::kv::{Keys, Txn, Write};
 use crate::meta::{Actor, UserChange};
 use crate::node::Node;
-use crate::request::{BackfillRequest, FeedRequest, KeepSnapshot, ScanQuery, SnapshotId, Span};
-use crate::types::ReplicaId;
+use crate::request::{BackfillRequest, Consistency, FeedRequest, KeepSnapshot, ScanQuery, SnapshotId, Span};
+use crate::types::{PartitionId, ReplicaId};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const POOL_BYTES: usize = 100 << 20;
@@ -51,37 +51,33 @@ fn examples(partition: PartitionId, revision: u64, id: SnapshotId) -> Vec<PeerRe
         query: page,
         awaits_locks: false,
     };
+    let attempt = Some(Attempt { id: [1; 16], known_revision: revision });
+    let keep = KeepSnapshot { id: SnapshotId { number: 0, ..id.clone() }, indexes: [(partition, 6)].into() };
     let mut requests = vec![
-        PeerRequest::Write {
-            partition,
-            write,
-            attempt: Some(Attempt { id: [1; 16], known_revision: revision }),
-        },
-        PeerRequest::Propose { group: partition.group(), command, attempt: None },
-        PeerRequest::Get { partition, keys: vec!["k".into()], consistency },
-        PeerRequest::Get { partition, keys: vec!["k".into(); 2], consistency },
-        PeerRequest::Scan { partitions: [(partition, 1)].into(), query: Box::new(query) },
-        PeerRequest::Txn { home: partition, txn: read.clone(), attempt: None },
-        PeerRequest::Txn { home: partition, txn: update.clone(), attempt: None },
-        PeerRequest::Feed(Box::new(feed)),
-        PeerRequest::Backfill(BackfillRequest { partition, after: revision - 1, until: revision }),
-        PeerRequest::State { partition, generation: 1 },
-        PeerRequest::KeepSnapshot(KeepSnapshot {
-            id: SnapshotId { number: 0, ..id.clone() },
-            indexes: [(partition, 6)].into(),
-        }),
-        PeerRequest::GetPinned { id, keys: vec!["k".into()] },
-        PeerRequest::CloseSnapshot(0),
-        PeerRequest::Membership(partition.group()),
+        peer::Write { partition, write, attempt }.into_wire(),
+        peer::Propose { group: partition.group(), command, attempt: None }.into_wire(),
+        peer::Get { partition, keys: vec!["k".into()], consistency }.into_wire(),
+        peer::Get { partition, keys: vec!["k".into(); 2], consistency }.into_wire(),
+        peer::Scan { partitions: [(partition, 1)].into(), query: Box::new(query) }.into_wire(),
+        peer::Txn { home: partition, txn: read.clone(), attempt: None }.into_wire(),
+        peer::Txn { home: partition, txn: update.clone(), attempt: None }.into_wire(),
+        peer::Feed { request: Box::new(feed) }.into_wire(),
+        peer::Backfill { request: BackfillRequest { partition, after: revision - 1, until: revision } }
+            .into_wire(),
+        peer::State { partition, generation: 1 }.into_wire(),
+        peer::KeepPins { keep }.into_wire(),
+        peer::GetPinned { id, keys: vec!["k".into()] }.into_wire(),
+        peer::RemovePins { number: 0 }.into_wire(),
+        peer::Membership { group: partition.group() }.into_wire(),
     ];
     let for_node = [
-        NodeRequest::Describe,
-        NodeRequest::HashAt { partition, replica: ReplicaId(1), index: 2 },
-        NodeRequest::Compare(partition),
-        NodeRequest::Scrub,
-        NodeRequest::Compact,
-        NodeRequest::Usage,
-        NodeRequest::Top,
+        NodeRequest::Describe(peer::Describe {}),
+        NodeRequest::HashAt(peer::HashAt { partition, replica: ReplicaId(1), index: 2 }),
+        NodeRequest::Compare(peer::Compare { partition }),
+        NodeRequest::Scrub(peer::Scrub {}),
+        NodeRequest::Compact(peer::Compact {}),
+        NodeRequest::Usage(peer::Usage {}),
+        NodeRequest::Top(peer::Top {}),
     ];
     let attempt = AttemptId { cluster: 1, number: 2 };
     let open = |reading, hold| {
@@ -102,8 +98,8 @@ fn examples(partition: PartitionId, revision: u64, id: SnapshotId) -> Vec<PeerRe
     ];
     assert_each_variant(&for_node);
     assert_each_variant(&steps);
-    requests.extend(for_node.map(PeerRequest::Node));
-    requests.extend(steps.map(|step| PeerRequest::Step { partition, step }));
+    requests.extend(for_node.map(PeerRequest::from));
+    requests.extend(steps.map(|step| peer::Step { partition, step }.into_wire()));
     assert_each_variant(&requests);
     requests
 }

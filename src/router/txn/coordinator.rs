@@ -9,13 +9,13 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::Instant;
 
 use super::patience::Patience;
-use super::{millis, mismatched, without_effect};
+use super::{millis, step, without_effect};
 use crate::budget::Call;
 use crate::error::{Error, Happened, Reason, Result, refused};
 use crate::kv::Txn;
 use crate::kv::txn::snapshot::Validity;
-use crate::kv::txn::steps::{Answer, Others, Prepare, Step};
-use crate::kv::txn::{self, AttemptId, IntentId, Merger, Slice, is_locked_error};
+use crate::kv::txn::steps::{Others, Prepare};
+use crate::kv::txn::{self, AttemptId, IntentId, Merger, Report, Slice, is_locked_error};
 use crate::proto::v1::TxnResponse;
 use crate::replicas::{Commit, Replica};
 use crate::request::Attempt;
@@ -58,15 +58,8 @@ impl Drop for Running<'_> {
 
 impl Running<'_> {
     /// Adds the answer to a Prepare. `call` keeps the memory for its results.
-    fn add(&mut self, slice: &Slice, answer: Answer, call: &Call) -> Result<()> {
-        let report = match answer {
-            Answer::Prepared(index, report) => {
-                self.intents.push(IntentId { partition: slice.partition, index });
-                report
-            }
-            Answer::Doomed(report) if report.has_failed_condition() => report,
-            _ => return Err(mismatched(slice.partition)),
-        };
+    fn add(&mut self, slice: &Slice, (index, report): (Option<u64>, Report), call: &Call) -> Result<()> {
+        self.intents.extend(index.map(|index| IntentId { partition: slice.partition, index }));
         call.reserve(report.bytes())?;
         self.results.add(&slice.positions, report);
         Ok(())
@@ -232,10 +225,10 @@ impl Transactions {
         is_out_of_order: bool,
         patience: &Patience,
         call: &Call,
-    ) -> Result<Answer> {
+    ) -> Result<(Option<u64>, Report)> {
         let now = Instant::now();
         let limits = patience.of_next_step(now);
-        let prepare = Step::Prepare(Prepare {
+        let prepare = step::Prepare(Prepare {
             patience_ms: millis(limits.lock.saturating_duration_since(now)),
             age_ms: millis(patience.age(now)),
             is_out_of_order,
@@ -255,7 +248,7 @@ impl Transactions {
         for &Slice { partition, .. } in slices {
             if self.silent.lock().contains(&partition) {
                 // Any answer shows that the partition has a leader with a majority.
-                let probe = Step::Validate(Validity::default());
+                let probe = step::Validate(Validity::default());
                 self.step(partition, probe, call).await.map_err(|error| without_effect(partition, error))?;
                 self.silent.lock().remove(&partition);
             }

@@ -1,12 +1,13 @@
 //! Runs a transaction on the leader of its home: the partition of its highest hash. `crates/state/src/kv/txn/mod.rs` explains the protocol.
 //!
-//! This file routes transactions and their steps. With several tags, the [`coordinator`] takes over, and the [`resolver`] ends what
+//! This file routes transactions. With several tags, the [`coordinator`] takes over, and the [`resolver`] ends what
 //! it has begun. A transaction that only reads uses [`passes`] instead, as snapshots and cuts do.
 
 mod coordinator;
 mod passes;
 mod patience;
 mod resolver;
+mod step;
 mod windows;
 
 use std::collections::BTreeSet;
@@ -14,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
 
 pub(super) use passes::Part;
 pub(crate) use resolver::Resolver;
@@ -22,22 +22,19 @@ pub(crate) use resolver::Resolver;
 use super::leaders::Leaders;
 use super::metadata::MetadataGroup;
 use super::metrics::Metrics;
-use super::{PAUSE, Target, is_worth_repeating};
 use crate::budget::Call;
 use crate::error::{Error, Reason, Refusal, Result, refused};
 use crate::kv::txn::snapshot::{Content, Reading, Scope};
-use crate::kv::txn::steps::{Answer, Step};
-use crate::kv::txn::{AttemptId, Merger, Slice, is_locked_error};
+use crate::kv::txn::{AttemptId, Merger, Slice};
 use crate::kv::{self, Txn};
-use crate::peer::{PeerRequest, Peers};
-use crate::placement;
+use crate::peer;
+use crate::peer::Peers;
 use crate::proto::v1::TxnResponse;
 use crate::replicas::serve::errors::LEADER;
 use crate::replicas::{Commit, Replicas};
-use crate::request::{Attempt, Deadline, Routed};
-use crate::types::{NodeId, PartitionId};
+use crate::request::{Attempt, Routed};
+use crate::types::PartitionId;
 use crate::view::ClusterView;
-use crate::waits::Wait;
 
 /// Routes transactions, and coordinates those whose home this node leads.
 #[derive(Debug)]
@@ -55,43 +52,14 @@ pub struct Transactions {
 impl Transactions {
     /// Runs a transaction that has been [checked](Txn::check). Returns once its writes are durable and applied.
     pub async fn txn(&self, txn: Txn, attempt: Option<Attempt>, call: &Call) -> Routed<TxnResponse> {
-        let (key, txn, mut last_target) = (&txn.key(), &Arc::new(txn), None);
-        let result = async {
-            let _running = self.leaders.enter()?;
-            loop {
-                let partition = self.locate_txn(txn, key, call.deadline).await?;
-                let request = &PeerRequest::Txn { home: partition, txn: txn.clone(), attempt };
-                let send = |target| async move {
-                    match target {
-                        Target::Local => {
-                            self.txn_here(partition, txn.clone(), attempt, &call.collecting()).await
-                        }
-                        Target::Remote(node) => self.peers.call(node, request, call).await,
-                    }
-                };
-                match self
-                    .leaders
-                    .call_leader(partition.group(), request.properties().kind, call, send, &mut last_target)
-                    .await
-                {
-                    Err(error) if self.leaders.wait_to_reroute(&error, call.deadline).await => {}
-                    result => return result,
-                }
-            }
+        let txn = Arc::new(txn);
+        let request = |home| peer::Txn { home, txn: txn.clone(), attempt };
+        let routed = match self.metadata.enter_at_version(kv::needed_version_of(&txn), call).await {
+            Ok(_running) => self.leaders.call_by_key(self, &txn.key(), request, call).await,
+            Err(error) => Err(error).into(),
         };
-        let result = result.await;
-        self.metrics.count_txn(&result);
-        self.leaders.routed(key, result, last_target)
-    }
-
-    pub(super) async fn locate_txn(&self, txn: &Txn, key: &[u8], deadline: Deadline) -> Result<PartitionId> {
-        let version = kv::needed_version_of(txn);
-        Ok(self
-            .metadata
-            .cluster_at_version(version, deadline)
-            .await?
-            .routing
-            .partition_of(placement::hash(key)))
+        self.metrics.count_txn(&routed.result);
+        routed
     }
 
     pub(super) async fn txn_here(
@@ -131,60 +99,13 @@ impl Transactions {
             reading: Reading::Slice(txn.clone()),
         };
         let parts = Vec::from_iter(slices.iter().map(part));
-        let passed = self.read_at_instant(&parts, txn.otherwise.is_empty(), call).await?;
+        let report = |content| if let Content::Report(report) = content { Some(report) } else { None };
+        let passed = self.read_at_instant(&parts, txn.otherwise.is_empty(), report, call).await?;
         let mut results = Merger::default();
-        for (slice, opened) in slices.iter().zip(passed.opened) {
-            let Content::Report(report) = opened.content else { return Err(mismatched(slice.partition)) };
+        for (slice, (_, report)) in slices.iter().zip(passed.contents) {
             results.add(&slice.positions, report);
         }
         results.into_response()
-    }
-
-    /// Sends a step to the leader of a partition. It is repeated only while it has certainly had no effect, and not if it has
-    /// given up on a lock.
-    async fn step(&self, partition: PartitionId, step: Step, call: &Call) -> Result<Answer> {
-        let group = partition.group();
-        loop {
-            let target = self.leaders.leader_target(group);
-            let result = match &target {
-                Ok(Target::Local) => {
-                    // This reserves the answer only until it is returned, as on another node.
-                    async {
-                        self.replicas.participant(partition, &call.collecting())?.step(step.clone()).await
-                    }
-                    .await
-                }
-                Ok(Target::Remote(node)) => self.step_remote(*node, partition, &step, call).await,
-                Err(error) => Err(error.clone()),
-            };
-            match result {
-                Err(error) if is_worth_repeating(&error) && !is_locked_error(&error) => {
-                    self.leaders.update_leader_hint(group, target.ok(), &error);
-                    if Instant::now() + PAUSE >= call.deadline || self.leaders.is_closed() {
-                        return Err(error);
-                    }
-                }
-                result => return result,
-            }
-            let _waiting = call.waits.begin(Wait::Replication);
-            sleep(PAUSE).await;
-        }
-    }
-
-    async fn step_remote(
-        &self,
-        node: NodeId,
-        partition: PartitionId,
-        step: &Step,
-        call: &Call,
-    ) -> Result<Answer> {
-        let request = PeerRequest::Step { partition, step: step.clone() };
-        let kind = request.properties().kind;
-        tokio::select! {
-            biased;
-            result = self.peers.call(node, &request, call) => result,
-            error = self.leaders.wait_until_deposed(partition.group(), node, kind) => Err(error),
-        }
     }
 
     /// See [`AttemptId::cluster`].
@@ -200,10 +121,6 @@ impl Transactions {
                 && attempts.all(|attempt| attempt.cluster != cluster.state.etag_seed())
         })
     }
-}
-
-pub(super) fn mismatched(partition: PartitionId) -> Error {
-    Error::new(Reason::Internal, format!("partition {partition} has answered another step of a transaction"))
 }
 
 fn millis(duration: Duration) -> u32 {

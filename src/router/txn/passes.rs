@@ -8,13 +8,14 @@ use futures_util::future::{join_all, try_join, try_join_all};
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::{Instant, sleep};
 
+use super::step::{self, TypedStep};
 use super::windows::{self, Need};
-use super::{Transactions, millis, mismatched, without_effect};
+use super::{Transactions, millis, without_effect};
 use crate::budget::Call;
 use crate::error::{Result, refused};
 use crate::kv::txn::locked_error;
-use crate::kv::txn::snapshot::{Content, Hold, Open, Opened, Reading, Scope, Validity, Writer};
-use crate::kv::txn::steps::{Answer, Step};
+use crate::kv::txn::snapshot::{Content, Hold, Open, Opened, Reading, Scope, Seen, Validity, Writer};
+use crate::peer::reply::expected;
 use crate::runtime::{random_id, unix_ms};
 use crate::types::PartitionId;
 use crate::waits::Wait;
@@ -36,9 +37,9 @@ pub(in crate::router) struct Part {
 
 /// The contents of all parts at one instant.
 #[derive(Debug)]
-pub(in crate::router) struct Passed {
+pub(in crate::router) struct Passed<C> {
     /// In the order of the parts.
-    pub opened: Vec<Opened>,
+    pub contents: Vec<C>,
     pub at_unix_ms: u64,
     /// Keeps the memory for the contents reserved.
     _memory: Call,
@@ -73,15 +74,29 @@ struct Reader<'a> {
 
 impl Transactions {
     /// With `ends_at_failure`, the result may instead be from different instants, and have a slice with a failed condition.
+    /// `content` picks the kind of content that the parts ask for.
     ///
     /// # Errors
     /// Returns a [`locked_error`] if the keys keep changing until the deadline.
-    pub(in crate::router) async fn read_at_instant(
+    pub(in crate::router) async fn read_at_instant<C>(
+        &self,
+        parts: &[Part],
+        ends_at_failure: bool,
+        content: impl Fn(Content) -> Option<C>,
+        call: &Call,
+    ) -> Result<Passed<(Seen, C)>> {
+        let Passed { contents, at_unix_ms, _memory } =
+            self.pass_until_valid(parts, ends_at_failure, call).await?;
+        let contents = contents.into_iter().map(|opened| Some((opened.seen, content(opened.content)?)));
+        Ok(Passed { contents: expected(contents.collect())?, at_unix_ms, _memory })
+    }
+
+    async fn pass_until_valid(
         &self,
         parts: &[Part],
         ends_at_failure: bool,
         call: &Call,
-    ) -> Result<Passed> {
+    ) -> Result<Passed<Opened>> {
         let ended = vec![Vec::new(); parts.len()];
         let mut reader =
             Reader { transactions: self, parts, ends_at_failure, call, ended, round: Duration::ZERO };
@@ -112,7 +127,7 @@ impl Transactions {
 
 impl Reader<'_> {
     /// Repeats passes under one hold. If the caller gives up, the hold ends at its limit.
-    async fn pass_with_hold(&mut self, limit: Duration) -> Result<Option<Passed>> {
+    async fn pass_with_hold(&mut self, limit: Duration) -> Result<Option<Passed<Opened>>> {
         let number = random_id().ok_or_else(|| refused("the operating system has no random numbers"))?;
         let started = Instant::now();
         let end = started + limit;
@@ -123,14 +138,14 @@ impl Reader<'_> {
         self.transactions.metrics.hold_seconds.observe(limit.min(started.elapsed()).as_secs_f64());
         if Instant::now() < end {
             let call = &self.call.until(end);
-            let release = |part: &Part| self.transactions.step(part.partition, Step::Release(number), call);
+            let release = |part: &Part| self.transactions.step(part.partition, step::Release(number), call);
             join_all(self.parts.iter().map(release)).await;
         }
         result
     }
 
     /// Returns `None` if something has changed between the rounds.
-    async fn pass(&mut self, hold: Option<Holding>) -> Result<Option<Passed>> {
+    async fn pass(&mut self, hold: Option<Holding>) -> Result<Option<Passed<Opened>>> {
         let memory = self.call.collecting();
         // A view that is confirmed after all others were opened needs no Validate: its own instant is the one between the rounds. With two
         // parts, that saves half of the messages. The second one is the home of a transaction, and so is on this node.
@@ -142,13 +157,13 @@ impl Reader<'_> {
             }
             false => self.open_all(hold, &memory).await?,
         };
-        let passed = Passed { opened, at_unix_ms: unix_ms(), _memory: memory };
-        if self.is_final(&passed.opened, hold) {
+        let passed = Passed { contents: opened, at_unix_ms: unix_ms(), _memory: memory };
+        if self.is_final(&passed.contents, hold) {
             return Ok(Some(passed));
         }
         let started = Instant::now();
-        let validated = self.validate_from(usize::from(is_chained), &passed.opened);
-        let (is_valid, ended) = try_join(validated, self.poll_homes(&passed.opened)).await?;
+        let validated = self.validate_from(usize::from(is_chained), &passed.contents);
+        let (is_valid, ended) = try_join(validated, self.poll_homes(&passed.contents)).await?;
         self.round = started.elapsed();
         self.ended = ended;
         Ok((is_valid && self.ended.iter().all(Vec::is_empty)).then_some(passed))
@@ -169,7 +184,7 @@ impl Reader<'_> {
             || self.ends_at_failure && hold.is_none() && opened.iter().any(has_failed)
     }
 
-    async fn step(&self, partition: PartitionId, step: Step) -> Result<Answer> {
+    async fn step<S: TypedStep>(&self, partition: PartitionId, step: S) -> Result<S::Answer> {
         let answer = self.transactions.step(partition, step, self.call).await;
         answer.map_err(|error| without_effect(partition, error))
     }
@@ -179,10 +194,8 @@ impl Reader<'_> {
         let Part { partition, generation, scope, reading } = self.parts[at].clone();
         let hold = hold.map(Holding::remaining);
         let open = Open { scope, generation, reading, confirms, hold, ended: self.ended[at].clone() };
-        match self.step(partition, Step::Open(Box::new(open))).await? {
-            Answer::Opened(opened) => memory.reserve(opened.bytes()).map(|()| *opened),
-            _ => Err(mismatched(partition)),
-        }
+        let opened = self.step(partition, step::Open(Box::new(open))).await?;
+        memory.reserve(opened.bytes()).map(|()| opened)
     }
 
     async fn open_all(&self, hold: Option<Holding>, memory: &Call) -> Result<Vec<Opened>> {
@@ -203,13 +216,9 @@ impl Reader<'_> {
 
     /// Returns whether all parts from the index `first` on are still as they were opened.
     async fn validate_from(&self, first: usize, opened: &[Opened]) -> Result<bool> {
-        let validate = |at: usize| async move {
+        let validate = |at: usize| {
             let Part { partition, scope, .. } = &self.parts[at];
-            let validity = Validity { scope: scope.clone(), seen: opened[at].seen };
-            match self.step(*partition, Step::Validate(validity)).await? {
-                Answer::Valid(is_valid) => Ok(is_valid),
-                _ => Err(mismatched(*partition)),
-            }
+            self.step(*partition, step::Validate(Validity { scope: scope.clone(), seen: opened[at].seen }))
         };
         Ok(!try_join_all((first..opened.len()).map(validate)).await?.contains(&false))
     }
@@ -221,10 +230,7 @@ impl Reader<'_> {
             by_home.entry(*home).or_default().push(*attempt);
         }
         let poll = |(home, attempts)| async move {
-            match self.step(home, Step::Poll(attempts)).await? {
-                Answer::Running(running) => Ok((home, running)),
-                _ => Err(mismatched(home)),
-            }
+            self.step(home, step::Poll(attempts)).await.map(|running| (home, running))
         };
         let running = BTreeMap::from_iter(try_join_all(by_home.into_iter().map(poll)).await?);
         let has_ended = |writer: &&Writer| !running[&writer.home].contains(&writer.attempt);

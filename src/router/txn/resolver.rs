@@ -12,9 +12,10 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::step;
 use crate::budget::Call;
 use crate::error::Result;
-use crate::kv::txn::steps::{Answer, Fate, Finish, INTENTS_PER_STEP_MAX, Step};
+use crate::kv::txn::steps::{Fate, Finish, INTENTS_PER_STEP_MAX, Step};
 use crate::kv::txn::{AttemptId, Due, IntentId, Pending};
 use crate::replicas::{LocalReplica, Replica};
 use crate::router::txn::Transactions;
@@ -138,11 +139,7 @@ impl Resolver {
             vec![Some(Fate::Abort); intents.len()]
         } else {
             let named = |&(index, attempt)| (attempt, IntentId { partition: self.partition, index });
-            let ask = Step::Ask(intents.iter().map(named).collect());
-            match transactions.step(home, ask, &Call::internal(Instant::now() + STEP_TIMEOUT)).await? {
-                Answer::Fates(fates) => fates,
-                _ => return Err(super::mismatched(home)),
-            }
+            transactions.step(home, step::Ask(intents.iter().map(named).collect()), &step_call()).await?
         };
         let ended = intents.into_iter().zip(fates);
         let finishes: Vec<Finish> = ended
@@ -151,7 +148,7 @@ impl Resolver {
         if !finishes.is_empty() {
             transactions
                 .replicas
-                .participant(self.partition, &Call::internal(Instant::now() + STEP_TIMEOUT))?
+                .participant(self.partition, &step_call())?
                 .step(Step::Finish(finishes))
                 .await?;
         }
@@ -168,24 +165,16 @@ async fn deliver(
 ) -> PartitionId {
     finishes.truncate(INTENTS_PER_STEP_MAX);
     let answer = match transactions.is_lost(partition, finishes.iter().map(|finish| &finish.attempt)) {
-        true => Ok(Answer::Finished(finishes.len())),
-        false => {
-            transactions
-                .step(
-                    partition,
-                    Step::Finish(finishes.clone()),
-                    &Call::internal(Instant::now() + STEP_TIMEOUT),
-                )
-                .await
-        }
+        true => Ok(finishes.len()),
+        false => transactions.step(partition, step::Finish(finishes.clone()), &step_call()).await,
     };
     match answer {
-        Ok(Answer::Finished(count)) => {
+        Ok(count) => {
             finishes.truncate(count);
             pending.home.acknowledge(partition, &finishes);
         }
-        other => {
-            tracing::debug!(%partition, answer = ?other, "failed to finish intents, retrying");
+        Err(error) => {
+            tracing::debug!(%partition, %error, "failed to finish intents, retrying");
             drop(transactions);
             sleep(CHECK_INTERVAL).await;
         }
@@ -199,7 +188,7 @@ async fn forget(
     home: PartitionId,
     delivered: Vec<AttemptId>,
 ) -> PartitionId {
-    let call = Call::internal(Instant::now() + STEP_TIMEOUT);
+    let call = step_call();
     let deleted = async { transactions.replicas.participant(home, &call)?.forget(delivered).await }.await;
     if let Err(error) = deleted {
         tracing::debug!(partition = %home, %error, "failed to delete decisions, retrying");
@@ -207,4 +196,8 @@ async fn forget(
         sleep(CHECK_INTERVAL).await;
     }
     home
+}
+
+fn step_call() -> Call {
+    Call::internal(Instant::now() + STEP_TIMEOUT)
 }

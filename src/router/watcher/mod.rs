@@ -40,10 +40,10 @@ use tail::Subscription;
 pub(crate) use tail::TAILS_MAX;
 pub(super) use tail::Tails;
 
-use super::PAUSE;
 use super::feed::Feeds;
 use super::leaders::Leaders;
 use super::metrics::Metrics;
+use super::retry::PAUSE;
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;

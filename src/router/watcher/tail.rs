@@ -24,8 +24,8 @@ use crate::kv::feed::{Change, Cursor, Detail, Query, Read, Stop};
 use crate::kv::txn::locked_error;
 use crate::limits::STREAMS_PER_CONNECTION_MAX;
 use crate::request::{FeedRequest, FeedResponse, Span};
-use crate::router::PAUSE;
 use crate::router::feed::CALL_TIMEOUT;
+use crate::router::retry::PAUSE;
 use crate::router::watcher::Watches;
 use crate::types::PartitionId;
 

@@ -142,6 +142,11 @@ impl State {
         members.chain(removed).find(|(_, disk)| *disk == disk_id).map(|(number, _)| *number)
     }
 
+    /// Returns whether the node with this disk id used to be a member and was removed.
+    pub fn has_removed(&self, disk_id: &str) -> bool {
+        !disk_id.is_empty() && self.removed.values().any(|former| former.disk_id == disk_id)
+    }
+
     /// Returns the number of a former member with this name.
     pub fn removed_member(&self, name: &str) -> Option<NodeId> {
         self.removed.iter().find(|(_, former)| former.name == name).map(|(number, _)| *number)

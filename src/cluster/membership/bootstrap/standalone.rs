@@ -174,7 +174,7 @@ impl Membership {
             let answer = self
                 .router
                 .leaders
-                .propose_to(
+                .propose(
                     id.group(),
                     kv::encode_command(&kv::Command::Seal),
                     &Call::internal(Instant::now() + STEP_TIMEOUT),
@@ -256,7 +256,7 @@ impl Membership {
         for id in state.partitions.keys() {
             self.router
                 .leaders
-                .propose_to(
+                .propose(
                     id.group(),
                     kv::encode_command(&kv::Command::Unseal),
                     &Call::internal(Instant::now() + STEP_TIMEOUT),

@@ -8,7 +8,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::join::HELLO_INTERVAL;
 use super::standalone::in_use_message;
-use crate::cluster::lost_state::standing::has_removed;
 use crate::cluster::membership::Membership;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::hint::REJOIN;
@@ -73,7 +72,7 @@ fn decide(state: &meta::State, invitation: Invitation<'_>, node: &v1::PeerState)
             format!("the node at {address} is named \"{}\", not \"{}\"", info.name, excerpt(name)),
         );
     }
-    if has_removed(state, &info.disk_id) {
+    if state.has_removed(&info.disk_id) {
         let why = format!("\"{}\" was removed from this cluster; {REJOIN}", info.name);
         return refuse(Reason::ClusterRefused, why);
     }

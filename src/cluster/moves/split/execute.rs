@@ -18,6 +18,7 @@ use crate::error::{Reason, Result, refused};
 use crate::kv::feed::{Batch, Change, Cursor, Detail, Query, Read, Stop};
 use crate::kv::{self, Assignment, Import, Imported, Keys, Record};
 use crate::meta::{Command, CreationState, Setting, Split, SplitCommand, SplitPhase, State};
+use crate::peer;
 use crate::placement::{self, Tally};
 use crate::raft::KeyspaceView;
 use crate::replicas::{Replica, Replicas};
@@ -290,8 +291,12 @@ impl Job {
             let (free, reserve) = if *replica == self.replica.group.key().replica {
                 (self.replicas.disk.free_bytes(), self.replicas.disk.reserve_bytes)
             } else if self.router.peers.is_connected(node) {
-                let answer =
-                    self.router.peers.describe(node, Instant::now() + SPACE_INTERVAL / 2).await.ok()?;
+                let answer = self
+                    .router
+                    .peers
+                    .ask(node, peer::Describe {}, Instant::now() + SPACE_INTERVAL / 2)
+                    .await
+                    .ok()?;
                 (answer.node?.disk_free_bytes, answer.disk_reserve_bytes)
             } else {
                 return None;

@@ -19,10 +19,10 @@ use crate::budget::deadline::Deadlines;
 use crate::codec::decode;
 use crate::error::{Error, Reason, Result};
 use crate::kv::txn::steps::Step;
+use crate::peer;
 use crate::peer::reply::{Response as _, to_reply};
 use crate::peer::{Header, Network, NodeRequest, PeerRequest, Properties};
 use crate::proto::v1;
-use crate::request::Deadline;
 use crate::router::serve::NodeHandler;
 use crate::simulation::sim;
 use crate::transport::{Impairments, Kind, UsersRevision};
@@ -98,7 +98,7 @@ async fn serve(process: Process, request: Bytes, timeout: Duration) -> v1::PeerR
     let deadlines = Deadlines::new(Instant::now(), timeout);
     let (_, decoded): (Header, PeerRequest) = decode("request", &request).unwrap();
     // The other partitions change, or their holds end, before this one opens its view.
-    if let PeerRequest::Step { step: Step::Open(open), .. } = decoded
+    if let PeerRequest::Step(peer::Step { step: Step::Open(open), .. }) = decoded
         && sim().network.rng.chance(3)
     {
         sleep(sim().network.rng.ms(1, open.hold.map_or(20, |hold| 20 + u64::from(hold.limit_ms)))).await;
@@ -109,8 +109,12 @@ async fn serve(process: Process, request: Bytes, timeout: Duration) -> v1::PeerR
 }
 
 impl NodeHandler for Process {
-    fn handle(&self, request: NodeRequest, _: Deadline) -> BoxFuture<'_, Result<Bytes>> {
-        assert_eq!(request, NodeRequest::Describe, "scrubs and compactions are not simulated");
-        ready(self.status.peer_describe().map(|described| described.into_wire())).boxed()
+    fn handle<'a>(&'a self, request: NodeRequest, _: &'a Call) -> BoxFuture<'a, Result<Bytes>> {
+        assert_eq!(
+            request,
+            NodeRequest::Describe(peer::Describe {}),
+            "scrubs and compactions are not simulated"
+        );
+        ready(self.status.peer_describe().and_then(|described| described.into_wire())).boxed()
     }
 }

@@ -8,12 +8,12 @@ use prost::Message as _;
 use rushkv::error::{Happened, Reason, from_status};
 use rushkv::kv::{self, Write};
 use rushkv::limits::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, PARTITIONS_MAX, VALUE_BYTES_MAX};
-use rushkv::peer::PeerRequest;
+use rushkv::peer::{Get, Scan};
 use rushkv::proto::v1;
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::peer_client::PeerClient;
-use rushkv::request::{Consistency, ScanPage, ScanQuery};
+use rushkv::request::{Consistency, ScanQuery};
 use rushkv::types::{NodeId, PartitionId, ReplicaId};
 
 use super::{ATTACK, for_a_while};
@@ -192,8 +192,7 @@ async fn requests_for_moved_keys_are_rejected() {
     for (generation, expected) in [(1, Ok(1)), (2, Err(Reason::Moved))] {
         for consistency in [Consistency::Linearizable, Consistency::Stale] {
             let partitions = [(PartitionId(partition), generation)].into();
-            let read =
-                peer.call::<ScanPage>(PeerRequest::Scan { partitions, query: all_keys(consistency) }).await;
+            let read = peer.call(Scan { partitions, query: all_keys(consistency) }).await;
             let found = read.map(|page| page.records.len()).map_err(|error| error.reason);
             assert_eq!(found, expected, "generation {generation}, {consistency:?}");
         }
@@ -249,10 +248,7 @@ async fn oversized_requests_are_rejected() {
             (vec![vec![b'k']; BATCH_OPERATIONS_MAX + 1], Reason::InvalidArgument),
         ] {
             let keys = asked.into_iter().map(Bytes::from).collect();
-            let error = peer
-                .call::<()>(PeerRequest::Get { partition: PartitionId(0), keys, consistency })
-                .await
-                .unwrap_err();
+            let error = peer.call(Get { partition: PartitionId(0), keys, consistency }).await.unwrap_err();
             assert_eq!(error.reason, reason, "{error}");
         }
         let scan = |partitions: u32, start: usize, end: usize| {
@@ -260,7 +256,7 @@ async fn oversized_requests_are_rejected() {
             query.start = Some(vec![b'a'; start].into());
             query.end = Some(vec![b'z'; end].into());
             let partitions = (0..partitions).map(|id| (PartitionId(id), 1)).collect();
-            peer.call::<ScanPage>(PeerRequest::Scan { partitions, query })
+            peer.call(Scan { partitions, query })
         };
         let page = scan(4, KEY_BYTES_MAX + 1, KEY_BYTES_MAX + 1).await.unwrap();
         assert_eq!(page.records.len(), 1, "only one partition contains the key");

@@ -51,6 +51,7 @@ fn only_a_new_disk_with_the_same_name_replaces_a_member_once() {
         "address of a",
     );
     apply(&mut state, replace(with_new_disk("b"))).unwrap();
+    assert_eq!([&join("b").disk_id, "new", ""].map(|disk| state.has_removed(disk)), [true, false, false]);
     assert_rejected(&mut state, replace(Join { disk_id: "third".into(), ..join("b") }), "there is no member");
     let only = Command::ReplaceMember(NodeId(1), with_new_disk("a"));
     assert_rejected(&mut new_cluster(&["a"]), only, "the only member");
