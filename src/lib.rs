@@ -5,7 +5,7 @@
 
 // The lower layers are crates of their own.
 pub use rushkv_base::{
-    codec, crash_point, disk, fair_limit, hint, limits, registry, runtime, types, version, waits,
+    codec, corruption, crash_point, disk, fair_limit, hint, limits, registry, runtime, types, version, waits,
 };
 pub use rushkv_raft as raft;
 pub use rushkv_state::{access, kv, meta, placement};

@@ -239,15 +239,9 @@ teams: teams::TeamGauges::register(registry)?,
         set(&self.disk_reserve, node.replicas.disk.reserve_bytes);
         set(&self.disk_low, u64::from(node.replicas.disk.is_low()));
         set(&self.impaired, u64::from(node.status.is_impaired()));
-        let is_damaged = |replica: &crate::replicas::Replica| {
-            replica.group.damage().is_some() || replica.group.is_suspect()
-        };
-        let damaged = replicas.iter().filter(|(_, replica)| is_damaged(replica));
+        let damaged = replicas.iter().filter(|(_, replica)| !replica.group.condition().is_intact());
         set(&self.damaged, damaged.count() as u64);
-        let halted = |replica: &crate::replicas::Replica| {
-            replica.totals.is_halted() && replica.group.damage().is_none()
-        };
-        set(&self.halted, replicas.iter().filter(|(_, replica)| halted(replica)).count() as u64);
+        set(&self.halted, replicas.iter().filter(|(_, replica)| replica.knows_of_halt()).count() as u64);
         set(&self.snapshots, node.replicas.snapshots.count() as u64);
         let led = replicas.iter().filter(|(_, replica)| replica.group.leads());
         let pending = led.map(|(_, replica)| &replica.pending);
@@ -259,7 +253,7 @@ teams: teams::TeamGauges::register(registry)?,
         let (cluster, local_member) = (node.view.cluster(), node.view.local_member());
         let state = cluster.as_ref().map(|cluster| &*cluster.state);
         let identity = local_member.as_ref().map(|local_member| &local_member.identity);
-        export_identity(&self.info, identity, state, node.view.is_removed());
+        export_identity(&self.info, identity, state, node.view.exclusions().removed.is_some());
         let (members, epoch) = state.map_or((0, 0), |state| (state.members.len() as u64, state.epoch.0));
         set(&self.members, members);
         set(&self.epoch, epoch);

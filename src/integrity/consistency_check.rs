@@ -19,7 +19,7 @@ use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Verdict};
 use crate::peer;
 use crate::proto::v1;
-use crate::raft::Role;
+use crate::raft::{Objection, Role, Service};
 use crate::registry::RegistryExt as _;
 use crate::replicas::Replica;
 use crate::replicas::serve::errors::suspect_error;
@@ -213,7 +213,7 @@ impl Integrity {
         let replica = &replica;
         let asked = members.iter().map(|member| async move {
             let response = match *member == here {
-                true if replica.group.is_suspect() => Err(suspect_error(partition)),
+                true if !replica.group.condition().is_intact() => Err(suspect_error(partition)),
                 true => Ok(own),
                 false => {
                     let request = peer::HashAt { partition, replica: *member, index: check_index };
@@ -325,13 +325,12 @@ impl Integrity {
                     format!("this node has no replica {replica} of partition {partition}"),
                 )
             })?;
-            if let Some(why) = held.group.damage() {
-                let message = format!("the replica is corrupted: {why}");
-                return Err(Error::new(Reason::ReplicaCorrupted, message));
-            }
-            if held.group.is_suspect() {
-                return Err(suspect_error(partition));
-            }
+            held.group.condition().may_serve(Service::Current).map_err(|objection| match objection {
+                Objection::Stopped(why) => {
+                    Error::new(Reason::ReplicaCorrupted, format!("the replica is corrupted: {why}"))
+                }
+                Objection::Suspect => suspect_error(partition),
+            })?;
             let applied = applied(&held);
             if applied >= check_index {
                 let keyspace = held.group.stale();

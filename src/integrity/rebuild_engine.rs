@@ -7,10 +7,10 @@ use std::time::Instant;
 
 use super::Integrity;
 use crate::cluster::options::Options;
+use crate::corruption::Cause;
 use crate::error::{Error, Result, refused};
 use crate::hint::START_OVER;
 use crate::raft;
-use crate::replicas::Replica;
 use crate::storage::{self, Checked, DataDir, Engine};
 
 /// Checks that the storage engine can be opened, without changing anything.
@@ -35,13 +35,16 @@ pub(crate) fn open_engine(
     let engine = open(checked)?;
     let suspicion = storage::suspicion(&dir).map_err(refused)?;
     if let Some(why) = &suspicion {
-        tracing::warn!(why, "a write found possible corruption: verifying the whole storage engine");
+        tracing::warn!(
+            why = &*why.text,
+            "a write found possible corruption: verifying the whole storage engine"
+        );
         // Clear the marker before verifying. If verifying takes so long that this start times out, the next start must
         // not do it again and time out, too.
         storage::clear_corruption_marker(&dir).map_err(refused)?;
     }
     let reason = match suspicion {
-        Some(why) if storage::is_from_merge(&why) => Ok(Some(why)),
+        Some(why) if why.cause == Cause::FailedMerge => Ok(Some(why.to_string())),
         _ => raft::rebuild_reason(engine.as_ref(), suspicion.is_some()),
     };
     let why = match reason {
@@ -156,10 +159,8 @@ fn rebuild(data_dir: &DataDir, options: &Options, old: &dyn Engine, why: &str) -
 impl Integrity {
     /// Returns whether the next start could rebuild the engine. If not, an exit would only lead to the next one.
     pub(super) fn can_rebuild_engine(&self) -> bool {
-        let is_unreadable =
-            |replica: &Replica| replica.group.damage().is_some() || replica.group.is_suspect();
         let has_room = self.replicas.disk.free_bytes() >= self.replicas.disk.engine_space().disk;
-        has_room && !self.replicas.all().iter().any(|(_, replica)| is_unreadable(replica))
+        has_room && self.replicas.all().iter().all(|(_, replica)| replica.group.condition().is_intact())
     }
 
     pub(super) fn exit_for_rebuild(&self, why: &str) {

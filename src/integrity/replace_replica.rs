@@ -3,14 +3,16 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::Integrity;
+use crate::raft::{Disposal, Log};
+use crate::runtime::unix_ms;
 use crate::types::{LogKey, PartitionId};
-use crate::{dev_build, kv, meta, raft};
+use crate::{dev_build, meta, raft};
 
 /// How often to look for corrupted replicas on this node.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,24 +39,22 @@ async fn replace(integrity: Weak<Integrity>) {
         }
         for (partition, replica) in integrity.replicas.all() {
             let key = replica.group.key();
-            // A majority with an outdated node can use a log id twice, and then only the hashes show the contradiction.
-            let is_outvoted = replica.group.damage().is_some_and(|why| why.contains(kv::OUTVOTED));
-            if is_outvoted && integrity.replicas.lineage.has_witnessed_loss() {
-                integrity.replicas.store.doubts().mark_contradicted(key);
-            }
-            if replica.group.is_contradicted() {
-                continue;
-            }
             let is_due =
                 tried.get(&key).is_none_or(|last| last.elapsed() >= dev_build::pause(RETRY_INTERVAL));
-            let is_corrupted = replica.group.damage().is_some();
-            if !is_due || !(is_corrupted || replica.group.is_suspect()) || replica.group.is_last_copy() {
-                continue;
-            }
-            tried.insert(key, Instant::now());
-            match is_corrupted {
-                true => integrity.replace_corrupted(partition, key).await,
-                false => drop(integrity.replace_suspect(partition, &replica).await),
+            match integrity.replicas.disposal(&replica) {
+                // What the node has witnessed may be forgotten, but this mark is not.
+                Disposal::Preserve if replica.group.condition().log != Log::Contradicted => {
+                    integrity.replicas.store.doubts().mark_contradicted(key);
+                }
+                Disposal::Quarantine if is_due => {
+                    tried.insert(key, Instant::now());
+                    integrity.replace_suspect(partition, &replica).await;
+                }
+                Disposal::Replace if is_due => {
+                    tried.insert(key, Instant::now());
+                    integrity.replace_corrupted(partition, key).await;
+                }
+                _ => {}
             }
         }
     }
@@ -68,9 +68,8 @@ async fn step_down(integrity: Weak<Integrity>) {
         sleep(dev_build::pause(CHECK_INTERVAL)).await;
         let Some(integrity) = integrity.upgrade() else { return };
         let led = integrity.replicas.all().into_iter().filter(|(_, replica)| {
-            replica.group.is_suspect()
+            integrity.replicas.disposal(replica) == Disposal::Quarantine
                 && replica.group.status().role == raft::Role::Leader
-                && !replica.group.is_last_copy()
         });
         let transfers = led.map(|(partition, replica)| async move {
             let key = replica.group.key();
@@ -96,7 +95,7 @@ impl Integrity {
             return;
         }
         // Group 0 uses the time only to limit how often replicas are rebuilt.
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let now = unix_ms() / 1000;
         let command = meta::Command::ReplaceCorrupted { partition, replica: key.replica, at: now };
         match self.router.metadata.change(&command, Instant::now() + REQUEST_TIMEOUT).await {
             Ok(_) => tracing::warn!(%partition, %key, "replacing corrupted replica"),

@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use prometheus::{IntCounter, IntGauge, Registry};
 use tokio::time::{Instant, sleep, timeout};
@@ -19,10 +19,11 @@ use crate::kv::{self, StateError};
 use crate::meta::Setting;
 use crate::peer;
 use crate::proto::v1;
-use crate::raft::Keyspace;
+use crate::raft::{Disposal, Keyspace, Records};
 use crate::registry::RegistryExt as _;
 use crate::replicas::Replica;
 use crate::replicas::scrub_requests::PendingChecks;
+use crate::runtime::unix_ms;
 use crate::storage;
 use crate::types::PartitionId;
 
@@ -119,8 +120,7 @@ pub(crate) async fn run(integrity: Weak<Integrity>, metrics: Metrics) {
             for (partition, replica) in &replicas {
                 check(&integrity, *partition, replica, &metrics).await;
             }
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            metrics.ended.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
+            metrics.ended.set(i64::try_from(unix_ms() / 1000).unwrap_or(i64::MAX));
             metrics.passes.inc();
             tracing::info!("scrub finished");
             last = Some(Instant::now());
@@ -136,8 +136,10 @@ async fn check_failed_merges(integrity: &Integrity, metrics: &Metrics) {
         return integrity.exit_for_rebuild(&why);
     }
     for (partition, replica) in integrity.replicas.all() {
-        let is_known = replica.group.damage().is_some() || replica.group.is_suspect();
-        let Some(keyspace) = replica.group.stale().ok().filter(|_| !is_known) else { continue };
+        let Some(keyspace) = replica.group.stale().ok().filter(|_| replica.group.condition().is_intact())
+        else {
+            continue;
+        };
         let Some(why) = keyspace.merge_failure() else { continue };
         replica.read_failure.lock().get_or_insert_with(|| why.clone());
         match read(integrity, &replica, metrics).await {
@@ -153,7 +155,7 @@ async fn check_failed_merges(integrity: &Integrity, metrics: &Metrics) {
 }
 
 async fn check(integrity: &Integrity, partition: PartitionId, replica: &Replica, metrics: &Metrics) {
-    if replica.group.damage().is_some() {
+    if replica.group.condition().is_stopped() {
         return;
     }
     match read(integrity, replica, metrics).await {
@@ -280,22 +282,13 @@ impl Integrity {
     /// Quarantines a suspect replica if the other replicas have all of its data. Returns whether the replica is no
     /// longer suspect.
     pub(super) async fn replace_suspect(&self, partition: PartitionId, replica: &Replica) -> bool {
-        if replica.group.is_suspect()
-            && (replica.group.is_last_copy()
-                || !self.others_agree(partition, replica.group.key().replica).await)
-        {
-            return false;
-        }
+        let is_replaceable = self.replicas.disposal(replica) == Disposal::Quarantine
+            && self.others_agree(partition, replica.group.key().replica).await;
         // A snapshot may have replaced the corrupted records in the meantime.
-        if let Some(why) = replica.group.suspicion() {
-            self.quarantine(partition, replica, why.to_string()).await;
-        }
-        true
-    }
-
-    async fn quarantine(&self, partition: PartitionId, replica: &Replica, why: String) {
-        if let Err(error) = replica.group.quarantine(why).await {
+        let Records::Suspect(why) = replica.group.condition().records else { return true };
+        if is_replaceable && let Err(error) = replica.group.quarantine(why.to_string()).await {
             self.supervisor.fail(format!("partition {partition}: failed to record the corruption: {error}"));
         }
+        is_replaceable
     }
 }

@@ -110,7 +110,7 @@ impl Node {
         let foundation =
             Foundation { wal, store, lineage, metrics: raft_metrics, carrier: transport.clone() };
         let local = Local::new(options.name.clone(), options.memory, disk, foundation);
-        local.view.exclusion.send_replace(standing::fence_problem(&fence));
+        local.view.exclusions.send_modify(|all| all.fenced = standing::fence_message(&fence));
         let tokens = watch::Sender::default();
         let peers = Peers::new(&local, GrpcNetwork::new(&local, transport.clone()), tokens.subscribe());
         let router = Router::new(&local, peers, metrics).map_err(register)?;

@@ -1,5 +1,7 @@
 //! All kinds of problems. `docs/operations/monitoring.md` links the runbook of each.
 
+use rushkv_protocol::exclusions;
+
 use crate::proto::v1::Severity;
 
 /// What all problems with the same reason have in common.
@@ -50,21 +52,21 @@ pub const NODE_FAILED: Kind = Kind {
 };
 
 pub const NODE_FENCED: Kind = Kind {
-    reason: "NODE_FENCED",
+    reason: exclusions::NODE_FENCED,
     severity: Severity::Critical,
     title: "{nodes} is fenced",
     fix: "follow docs/operations/fenced-node.md",
 };
 
 pub const NODE_OUTDATED: Kind = Kind {
-    reason: "NODE_OUTDATED",
+    reason: exclusions::NODE_OUTDATED,
     severity: Severity::Critical,
     title: "{nodes} runs on an outdated copy",
     fix: "follow docs/operations/outdated-node.md",
 };
 
 pub const NODE_REMOVED: Kind = Kind {
-    reason: "NODE_REMOVED",
+    reason: exclusions::NODE_REMOVED,
     severity: Severity::Critical,
     title: "{nodes} was removed",
     fix: "stop it, or run rushkvctl node rejoin on it",
@@ -293,7 +295,7 @@ pub const REPLICA_CONTRADICTED: Kind = Kind {
 };
 
 pub const GROUP0_CONTRADICTED: Kind = Kind {
-    reason: "GROUP0_CONTRADICTED",
+    reason: exclusions::GROUP0_CONTRADICTED,
     severity: Severity::Critical,
     title: "{nodes} has metadata that the cluster has lost",
     fix: SAVE_CONTRADICTED,

@@ -108,7 +108,9 @@ mod tests {
     fn each_kind_has_a_runbook() {
         let runbooks = include_str!("../../docs/operations/monitoring.md");
         let reasons = include_str!("kinds.rs").split("    reason: \"").skip(1);
-        for reason in reasons.filter_map(|rest| rest.split('"').next()) {
+        for reason in
+            reasons.filter_map(|rest| rest.split('"').next()).chain(rushkv_protocol::exclusions::ALL)
+        {
             // Only /readyz reports that a node is leaving.
             let has_runbook =
                 runbooks.contains(&format!("`{reason}`")) || reason == kinds::NODE_LEAVING.reason;

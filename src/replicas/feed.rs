@@ -107,7 +107,7 @@ impl LocalReplica {
     }
 
     pub(super) fn is_intact(&self) -> bool {
-        self.group.damage().is_none() && !self.group.is_suspect() && !self.totals.is_halted()
+        self.group.condition().is_intact() && !self.totals.is_halted()
     }
 }
 

@@ -30,7 +30,7 @@ use crate::budget::work::WorkBudget;
 use crate::error::{Error, Reason, Result};
 use crate::hint::START_OVER;
 use crate::lineage::Lineage;
-use crate::raft::{self, Carrier, Class, Inbox, Role, Route};
+use crate::raft::{self, Carrier, Class, Disposal, Inbox, Log, Role, Route};
 use crate::request::{Consistency, Deadline};
 use crate::supervisor::Supervisor;
 use crate::types::{GroupId, LogId, LogKey, PartitionId, ReplicaId};
@@ -83,6 +83,11 @@ impl LocalReplica {
             incoming: costs::IncomingValues::default(),
             lifted: lift::Lifted::default(),
         }
+    }
+
+    /// Returns whether the partition is halted. A replica that has stopped would not learn that the halt has ended.
+    pub(crate) fn knows_of_halt(&self) -> bool {
+        self.totals.is_halted() && !self.group.condition().is_stopped()
     }
 }
 
@@ -252,6 +257,11 @@ impl Replicas {
         }
     }
 
+    /// Returns what is to become of a replica.
+    pub(crate) fn disposal(&self, replica: &Replica) -> Disposal {
+        replica.group.condition().disposal(self.lineage.has_witnessed_loss())
+    }
+
     /// Lets an open replica receive calls and messages.
     pub(crate) fn insert(self: &Arc<Self>, partition: PartitionId, replica: Replica) {
         let group = replica.group.clone();
@@ -306,14 +316,16 @@ impl Replicas {
         self.supervisor.spawn(async move {
             let why = group.stopped().await;
             let Some(node) = node.upgrade() else { return };
-            match group.damage() {
-                Some(_) if group.is_contradicted() => {
+            let condition = group.condition();
+            match condition.is_stopped() {
+                true if condition.log == Log::Contradicted => {
+                    group.shutdown().await;
                     tracing::error!(
                         why,
                         "replica stopped and kept: the cluster may have lost acknowledged writes"
                     );
                 }
-                Some(_) if group.key().group != GroupId::META => {
+                true if group.key().group != GroupId::META => {
                     // Shut the replica down: it may still be running, and if it is the leader, it must not keep the
                     // leadership, because it can't serve requests.
                     group.shutdown().await;
@@ -323,8 +335,8 @@ impl Replicas {
                 _ if !node.is_in_service(&group) => {}
                 // Nothing repairs group 0 at run time. With an outdated state, the node would move the replicas of the
                 // partitions that it leads to the wrong nodes.
-                Some(_) => node.supervisor.fail(format!("{why}: {START_OVER}")),
-                None => node.supervisor.fail(why),
+                true => node.supervisor.fail(format!("{why}: {START_OVER}")),
+                false => node.supervisor.fail(why),
             }
         });
     }

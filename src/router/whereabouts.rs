@@ -14,7 +14,7 @@ impl Leaders {
             return Ok(leader);
         }
         let me = self.view.own_number().ok_or_else(|| self.view.no_leader(group))?;
-        let own = self.replicas.with_group(group, |own| (own.damage().is_some(), own.status().voters));
+        let own = self.replicas.with_group(group, |own| (own.condition().is_stopped(), own.status().voters));
         let (is_stopped, voters) = own.unwrap_or_default();
         // A voter learns of a leader as soon as there is one.
         if !is_stopped && voters.iter().any(|voter| voter.node() == me) {
@@ -28,8 +28,9 @@ impl Leaders {
 
     /// Returns the leader that this node's own replica of a group follows.
     pub(super) fn known_leader(&self, group: GroupId) -> Option<NodeId> {
-        let leader =
-            self.replicas.with_group(group, |own| own.live_leader().filter(|_| own.damage().is_none()));
+        let leader = self
+            .replicas
+            .with_group(group, |own| own.live_leader().filter(|_| !own.condition().is_stopped()));
         Some(leader??.node())
     }
 

@@ -2,6 +2,7 @@
 //! clients. The parts in `cluster` publish these here, and every part reads them. It knows nothing of partitions' replicas.
 
 pub mod clock;
+pub mod exclusions;
 pub mod identity;
 pub mod local_member;
 
@@ -16,8 +17,9 @@ use tokio::sync::watch;
 use crate::error::{Error, Reason, Result, excerpt, refused};
 use crate::meta;
 use crate::placement::{self, RoutingTable};
-use crate::problem::{Problem, kinds};
+use crate::problem::Problem;
 use crate::types::{Epoch, GroupId, NodeId, PartitionId};
+use exclusions::Exclusions;
 use local_member::LocalMember;
 
 /// How long to wait for this node to apply a change to group 0 that another node has already applied. Followers usually
@@ -69,8 +71,7 @@ pub struct ClusterView {
     pub(crate) awaits_init: AtomicBool,
     /// Whether this process has taken part in creating the cluster, so that no earlier one can have used its revisions.
     pub(crate) is_founder: AtomicBool,
-    /// Why this node serves no clients, if it was removed or is fenced.
-    pub(crate) exclusion: watch::Sender<Option<Problem>>,
+    pub(crate) exclusions: watch::Sender<Exclusions>,
     /// Set while one of this node's peers belongs to another cluster.
     pub(crate) foreign_peer: watch::Sender<Option<Problem>>,
 }
@@ -85,7 +86,7 @@ impl ClusterView {
             waiting_for: watch::Sender::new("the node to start".to_string()),
             awaits_init: AtomicBool::new(false),
             is_founder: AtomicBool::new(false),
-            exclusion: watch::Sender::new(None),
+            exclusions: watch::Sender::default(),
             foreign_peer: watch::Sender::new(None),
         }
     }
@@ -209,25 +210,25 @@ impl ClusterView {
         Ok(self.require_cluster()?.state.cluster_id.clone())
     }
 
-    /// Returns why this node serves no clients, if it was removed or is fenced.
-    pub(crate) fn exclusion(&self) -> Option<Problem> {
-        self.exclusion.borrow().clone()
+    /// Returns why this node serves no clients.
+    pub(crate) fn exclusions(&self) -> Exclusions {
+        self.exclusions.borrow().clone()
     }
 
-    pub(crate) fn is_removed(&self) -> bool {
-        self.exclusion().is_some_and(|problem| problem.kind == kinds::NODE_REMOVED)
+    pub(crate) fn is_excluded(&self) -> bool {
+        !self.exclusions.borrow().is_empty()
     }
 
-    /// Fails if this node was removed or is fenced, so that clients ask another node.
+    /// Fails if this node is excluded, so that clients ask another node.
     pub(crate) fn require_member(&self) -> Result<()> {
-        let error = |problem: Problem| Error::new(Reason::Unavailable, problem.message).with(HAS_HINT, true);
-        self.exclusion().map(error).map_or(Ok(()), Err)
+        let first = self.exclusions.borrow().problems().next();
+        first.map_or(Ok(()), |problem| Err(refused(problem.message).with(HAS_HINT, true)))
     }
 
-    /// Resolves once this node was removed or is fenced.
+    /// Resolves once this node is excluded.
     pub async fn excluded(&self) {
         // The sender is part of the node, so it outlives this call.
-        let _ = self.exclusion.subscribe().wait_for(Option::is_some).await;
+        let _ = self.exclusions.subscribe().wait_for(|exclusions| !exclusions.is_empty()).await;
     }
 
     /// Returns the name of a member, or its number if there is no such member.

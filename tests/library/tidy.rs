@@ -26,6 +26,7 @@ const LAYERS: &[&[&str]] = &[
     &["limits", "types"],
     &[
         "codec",
+        "corruption",
         "crash_point",
         "disk",
         "fair_limit",
@@ -142,15 +143,12 @@ const HOMES: &[(&str, &[&str])] = &[
             "src/cluster/recovery/",
         ],
     ),
-    // The system clock can jump, so it is used only for times that people read, to limit the rate of replacements, and
-    // for certificates.
+    // The system clock can jump, so it is read in few places. All others use `runtime::unix_ms`.
     (
         "SystemTime",
         &[
             "src/metrics/process.rs",
             "crates/base/src/runtime.rs",
-            "src/integrity/scrub.rs",
-            "src/integrity/replace_replica.rs",
             "src/tls/",
             "crates/tools/src/ctl/health.rs",
         ],
@@ -263,6 +261,7 @@ const SIMULATED: &[(&str, &[(&str, &str)])] = &[
     ("meta", &[]),
     ("placement", &[]),
     ("codec", &[]),
+    ("corruption", &[]),
     ("limits", &[]),
     ("types", &[]),
     (

@@ -7,6 +7,7 @@
 //! | [`limits`] | look up a limit, and the reason for it |
 //! | [`fair_limit`] | share a limit among users |
 //! | [`codec`] | encode and decode binary formats |
+//! | [`corruption`] | learn why a replica or an engine was found corrupted |
 //! | [`disk`] | create and replace files durably |
 //! | [`runtime`] | spawn tasks, read the wall clock and generate random numbers |
 //! | [`registry`] | create metrics |
@@ -27,6 +28,7 @@
 //! | [`dev_build`] | shorten the pauses of background loops, or run a node as the next release |
 
 pub mod codec;
+pub mod corruption;
 pub mod crash_point;
 pub mod dev_build;
 pub mod disk;

@@ -46,5 +46,5 @@ pub use etag::Etag;
 pub use keys::Keys;
 pub use trust::Trust;
 pub use txn::{Condition, Op, OpResult, Txn, TxnOutcome};
-pub use values::{Precondition, PutOptions, Record, WatchOptions, prefix_end, removed};
+pub use values::{Precondition, PutOptions, Record, WatchOptions, exclusions, prefix_end, removed};
 pub use write::{Action, Outcome, Write};

@@ -105,13 +105,22 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
     Some(end.into())
 }
 
+/// The reasons of the problems because of which a node serves no clients.
+#[doc(hidden)]
+pub mod exclusions {
+    pub const NODE_REMOVED: &str = "NODE_REMOVED";
+    pub const NODE_FENCED: &str = "NODE_FENCED";
+    pub const NODE_OUTDATED: &str = "NODE_OUTDATED";
+    pub const GROUP0_CONTRADICTED: &str = "GROUP0_CONTRADICTED";
+    pub const ALL: [&str; 4] = [NODE_REMOVED, NODE_FENCED, NODE_OUTDATED, GROUP0_CONTRADICTED];
+}
+
 /// Returns the problem because of which the responding node serves no clients, such as `NODE_REMOVED`.
 pub fn removed(info: &v1::InfoResponse) -> Option<&v1::Problem> {
     let name = &info.answered_by.as_ref()?.name;
-    info.problems.iter().find(|problem| {
-        ["NODE_REMOVED", "NODE_FENCED", "NODE_OUTDATED", "GROUP0_CONTRADICTED"].contains(&&*problem.reason)
-            && problem.nodes.contains(name)
-    })
+    info.problems
+        .iter()
+        .find(|problem| exclusions::ALL.contains(&&*problem.reason) && problem.nodes.contains(name))
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@
 //! | create and start a replica | [`create_log`], [`Group::open`] |
 //! | write | [`Group::propose`]; [`Group::propose_request`] if a client may repeat the write |
 //! | read linearizably | [`Group::read`] |
+//! | learn whether a replica may vote or serve | [`Group::condition`] |
 //! | move a replica | [`Group::add_learner`], [`Group::change_voters`], [`Group::remove`] |
 //! | stop or delete a replica | [`Group::shutdown`], [`Group::destroy`] |
 //! | recover without a majority | [`survivors`], [`become_only_voter`] |
@@ -51,6 +52,7 @@ mod types;
 pub use clock::Clock;
 pub use doubt::{Doubts, StoredDoubts};
 pub use gate::{Admission, Demand, Footprint, Gate, Needs, Queued};
+pub use group::condition::{Condition, Disposal, Log, Objection, Records, Service, Vote};
 pub use group::creation::create_log;
 pub use group::destroy::complete_deletions;
 pub use group::membership::{MembershipError, Removed};

@@ -10,19 +10,12 @@ use std::io;
 use std::path::Path;
 
 use parking_lot::Mutex;
+use rushkv_base::corruption::Corruption;
 use rushkv_base::disk;
 
 use super::Error;
 
 const MARKER: &str = "corrupted.rushkv";
-
-/// The operation in the error of a merge.
-pub(super) const MERGING: &str = "merging tables";
-
-/// Returns whether a merge has written this [`suspicion`]. Merges also read deleted records, so a scan can't refute it.
-pub fn is_from_merge(suspicion: &str) -> bool {
-    suspicion.contains(MERGING)
-}
 
 pub(super) fn write(dir: &Path, error: &Error) {
     request_rebuild(dir, &error.to_string());
@@ -43,9 +36,9 @@ pub fn request_rebuild(dir: &Path, error: &str) {
 }
 
 /// Returns the error that the marker in `dir` contains, or `None` if there is no marker.
-pub fn suspicion(dir: &Path) -> io::Result<Option<String>> {
+pub fn suspicion(dir: &Path) -> io::Result<Option<Corruption>> {
     match std::fs::read(dir.join(MARKER)) {
-        Ok(why) => Ok(Some(String::from_utf8_lossy(&why).into_owned())),
+        Ok(why) => Ok(Some(Corruption::decode(&String::from_utf8_lossy(&why)))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }

@@ -47,7 +47,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use corruption_marker::{clear_corruption_marker, is_from_merge, request_rebuild, suspicion};
+pub use corruption_marker::{clear_corruption_marker, request_rebuild, suspicion};
 pub use data_dir::{DataDir, FORMAT_VERSION, FORMATS, Staged, free_bytes, total_bytes};
 pub use durable_mark::has_durable_mark;
 pub use read_probe::ReadProbe;

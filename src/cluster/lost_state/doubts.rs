@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::cluster::moves::{Reconciler, open};
 use crate::error::Result;
-use crate::raft::Group;
+use crate::raft::{Group, Log};
 use crate::{dev_build, meta};
 
 pub(crate) const INTERVAL: Duration = Duration::from_millis(300);
@@ -31,7 +31,7 @@ pub(crate) async fn resolve(reconciler: &Arc<Reconciler>) -> Result<()> {
     if let Some(witness) = doubts.witness() {
         doubts.set_holders(me.meta.key(), vec![meta::group0_replica(witness)]);
     }
-    if !doubts.is_raised() || me.meta.is_doubtful() || !me.meta.has_caught_up() {
+    if !doubts.is_raised() || me.meta.condition().log != Log::Trusted || !me.meta.has_caught_up() {
         return Ok(());
     }
     open::catch_up(reconciler).await?;

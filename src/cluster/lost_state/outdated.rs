@@ -12,11 +12,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::membership::Membership;
 use crate::error::{Error, Reason, Result, excerpt};
-use crate::problem::{Problem, kinds};
 use crate::proto::v1;
-use crate::raft::Group;
+use crate::raft::{Group, Log};
 use crate::request::Deadline;
 use crate::types::NodeId;
+use crate::view::exclusions::Exclusions;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -34,38 +34,37 @@ pub(crate) async fn run(membership: Weak<Membership>) {
 impl Membership {
     /// Stops serving clients and peers while the node is isolated, or its metadata is contradicted.
     pub(in crate::cluster) fn publish_isolation(&self) {
-        if self.view.exclusion().is_none()
-            && let Some(problem) = self.isolation()
-        {
-            tracing::error!("{problem}");
-            self.view.exclusion.send_replace(Some(problem));
-            self.transport.disconnect("this node no longer serves");
-            self.replicas.groups().iter().for_each(Group::stop_if_contradicted);
-        }
-        if !self.replicas.lineage.is_isolated() {
-            let is_outdated = |problem: &mut Problem| problem.kind == kinds::NODE_OUTDATED;
-            self.view.exclusion.send_if_modified(|exclusion| exclusion.take_if(is_outdated).is_some());
-        }
-    }
-
-    fn isolation(&self) -> Option<Problem> {
         let name = self.view.name();
         let dir = self.data_dir.path().display();
-        if self.view.local_member().is_some_and(|me| me.meta.is_contradicted()) {
-            let message = format!(
+        let is_contradicted =
+            self.view.local_member().is_some_and(|me| me.meta.condition().log == Log::Contradicted);
+        let contradicted = is_contradicted.then(|| {
+            format!(
                 "node \"{name}\" serves no clients, and keeps all its replicas: the leader of the metadata group contradicts \
                  entries that it has applied, so {dir} may have the only copy of acknowledged writes"
-            );
-            return Some(Problem::new(kinds::GROUP0_CONTRADICTED, message));
-        }
-        self.replicas.lineage.is_isolated().then(|| {
-            let message = format!(
+            )
+        });
+        let outdated = self.replicas.lineage.is_isolated().then(|| {
+            format!(
                 "node \"{name}\" serves no clients: {dir} is an outdated copy of a member that has another address; to use \
                  it for a separate cluster, see docs/operations/outdated-node.md; if the original is lost, and this copy is to \
                  take its place, run on this node: rushkvctl cluster accept-loss {name} --yes"
-            );
-            Problem::new(kinds::NODE_OUTDATED, message)
-        })
+            )
+        });
+        self.publish(|all| &mut all.contradicted, contradicted);
+        self.publish(|all| &mut all.outdated, outdated);
+    }
+
+    /// Sets one reason, and isolates the node if that reason has just begun.
+    fn publish(&self, reason: fn(&mut Exclusions) -> &mut Option<String>, message: Option<String>) {
+        let set = |all: &mut Exclusions| std::mem::replace(reason(all), message.clone()) != message;
+        if self.view.exclusions.send_if_modified(set)
+            && let Some(message) = message
+        {
+            tracing::error!("{message}");
+            self.transport.disconnect("this node no longer serves");
+            self.replicas.groups().iter().for_each(Group::stop_if_contradicted);
+        }
     }
 
     /// Returns the member number of a node of this cluster.

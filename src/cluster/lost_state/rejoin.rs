@@ -12,7 +12,6 @@ use crate::cluster::membership::bootstrap::standalone::Dissolution;
 use crate::error::{Error, Reason, Result, refused};
 use crate::hint::REJOIN;
 use crate::meta::{Actor, JoinTarget};
-use crate::problem::{Problem, kinds};
 use crate::proto::v1;
 
 impl Membership {
@@ -33,7 +32,7 @@ impl Membership {
                 }
             };
             tracing::error!("{why}");
-            self.view.exclusion.send_replace(Some(Problem::new(kinds::NODE_REMOVED, why)));
+            self.view.exclusions.send_modify(|all| all.removed = Some(why));
         }
     }
 
@@ -74,8 +73,8 @@ impl Membership {
     /// Returns the cluster that has removed this node. A node that has just started may not know of its removal yet.
     async fn confirm_removal(&self) -> Result<Option<&JoinTarget>> {
         if let (None, Some(me)) = (self.removed_from.get(), self.view.local_member()) {
-            if let Some(fence) = self.view.exclusion().filter(|problem| problem.kind == kinds::NODE_FENCED) {
-                return Err(Error::new(Reason::ClusterRefused, fence.message));
+            if let Some(fence) = self.view.exclusions().fenced {
+                return Err(Error::new(Reason::ClusterRefused, fence));
             }
             let state = me.state.borrow().clone();
             self.ask_members(&me, &state, true).await;

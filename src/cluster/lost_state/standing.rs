@@ -16,7 +16,6 @@ use tokio::time::sleep;
 use crate::cluster::membership::Membership;
 use crate::cluster::membership::bootstrap::intent::{FENCE, JOINING};
 use crate::error::{Error, Reason, Result, excerpt, refused};
-use crate::problem::{Problem, kinds};
 use crate::proto::v1;
 use crate::raft::Role;
 use crate::types::NodeId;
@@ -42,7 +41,7 @@ pub(crate) async fn run(membership: Weak<Membership>) {
                 has_joined = membership.forget_join().await.is_ok();
             }
             membership.ask_members(&local_member, &state, silent >= SILENT_CHECKS).await;
-            if membership.view.is_removed() {
+            if membership.view.exclusions().removed.is_some() {
                 return;
             }
         }
@@ -155,7 +154,7 @@ impl Membership {
         (fence.cluster_id, fence.other_cluster_id) =
             (me.identity.cluster_id.clone(), other_cluster_id.into());
         fence.message = message;
-        self.view.exclusion.send_replace(fence_problem(&fence));
+        self.view.exclusions.send_modify(|all| all.fenced = fence_message(&fence));
         if let Err(error) = self.write_fence(fence.clone()).await {
             tracing::warn!(%error, "failed to persist the fence: after a restart, the node may serve clients again");
         }
@@ -168,7 +167,7 @@ impl Membership {
     pub async fn unfence(&self, name: &str, by: &meta::Actor) -> Result<bool> {
         self.check_own_name(name)?;
         let mut fence = self.fence.lock().await;
-        if fence_problem(&fence).is_none() {
+        if fence_message(&fence).is_none() {
             return Ok(false);
         }
         let mut lifted =
@@ -178,8 +177,7 @@ impl Membership {
         // The audit log may not have a leader, and belongs to a cluster that is about to be discarded.
         tracing::warn!(target: "audit", user = by.name, other_cluster_id = fence.other_cluster_id, "fence lifted");
         *fence = lifted;
-        let is_fence = |problem: &mut Problem| problem.kind == kinds::NODE_FENCED;
-        self.view.exclusion.send_if_modified(|exclusion| exclusion.take_if(is_fence).is_some());
+        self.view.exclusions.send_modify(|all| all.fenced = None);
         Ok(true)
     }
 
@@ -200,9 +198,9 @@ impl Membership {
     }
 }
 
-/// Returns the problem of a node with this fence, or `None` if the node is not fenced.
-pub(crate) fn fence_problem(fence: &v1::Fence) -> Option<Problem> {
-    (!fence.other_cluster_id.is_empty()).then(|| Problem::new(kinds::NODE_FENCED, &fence.message))
+/// Returns why a node with this fence serves no clients, or `None` if it is not fenced.
+pub(crate) fn fence_message(fence: &v1::Fence) -> Option<String> {
+    (!fence.other_cluster_id.is_empty()).then(|| fence.message.clone())
 }
 
 /// Returns the name of the responding node if it is the member that is recorded at `address`. A recovered copy of the

@@ -26,6 +26,7 @@ use super::bootstrap::join::{Channels, HELLO_INTERVAL, call_peer};
 use crate::limits::MEMBERS_MAX;
 use crate::meta;
 use crate::proto::v1::{self, Member};
+use crate::raft::Log;
 use crate::types::NodeId;
 
 /// Maximum time between rounds of announcements while any member is disconnected.
@@ -133,7 +134,8 @@ impl Membership {
             }
             let mut announcements = self.announcements.lock();
             // A doubtful replica accepts no entries until it has asked the voters, even those that only these entries name.
-            let is_needed = me.meta.is_doubtful() && is_newer_stranger(&state, &announcements, one);
+            let is_needed =
+                me.meta.condition().log == Log::Doubtful && is_newer_stranger(&state, &announcements, one);
             if is_needed || is_newer(&state, &announcements, one) {
                 tracing::info!(
                     node = one.name,

@@ -10,6 +10,7 @@ use crate::error::{Result, refused};
 use crate::hint::START_OVER;
 use crate::meta;
 use crate::proto::v1::{Bootstrap, Member};
+use crate::raft::Log;
 use crate::storage::DataDir;
 use crate::types::{GroupId, LogKey, NodeId};
 use crate::view::identity::Identity;
@@ -96,11 +97,12 @@ impl Membership {
         let key = LogKey { group: GroupId::META, replica };
         let (machine, state) = meta::Machine::new();
         let meta = self.replicas.open_group(key, machine).await?;
-        if let Some(why) = meta.damage().filter(|_| !meta.is_contradicted()) {
+        let condition = meta.condition();
+        if let Some(why) = condition.stop_reason().filter(|_| condition.log != Log::Contradicted) {
             return Err(refused(format!("group 0 can't be read: {why}: {START_OVER}")));
         }
         if origin == Group0Origin::Initialize
-            && !meta.is_contradicted()
+            && !condition.is_stopped()
             && !meta.is_initialized().await.map_err(refused)?
         {
             if state.borrow().has_cluster() || self.replicas.wal.keys().iter().any(|other| *other != key) {

@@ -35,7 +35,7 @@ impl Membership {
         if number.is_none() || number == own.as_deref() {
             return Ok(());
         }
-        let why = if self.view.is_removed() { NO_CLUSTER_YET } else { IN_OTHER_CLUSTER };
+        let why = if self.view.exclusions().removed.is_some() { NO_CLUSTER_YET } else { IN_OTHER_CLUSTER };
         self.view.require_member().map_err(|error| error.with(why, true))?;
         if own.is_none() {
             // The error says why the node waits, which may be for the member that it is mistaken for.

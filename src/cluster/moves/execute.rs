@@ -16,7 +16,7 @@ use crate::cluster::impairment::level::Rank;
 use crate::dev_build;
 use crate::meta::{self, MemberState};
 use crate::peer;
-use crate::raft::{Group, MembershipError, Removed, Role, Status};
+use crate::raft::{Disposal, Group, MembershipError, Removed, Role, Status};
 use crate::replicas::{Confirmed, Replica};
 use crate::types::{GroupId, LogKey, NodeId, PartitionId, ReplicaId};
 use crate::view::local_member::{LocalMember, leads};
@@ -277,7 +277,7 @@ impl Reconciler {
             let _lock = self.state_lock.lock().await;
             let state = local_member.state.borrow().clone();
             let present: Vec<Present> = (self.replicas.all().iter())
-                .filter(|(_, replica)| !replica.group.is_contradicted())
+                .filter(|(_, replica)| self.replicas.disposal(replica) != Disposal::Preserve)
                 .map(|(partition, replica)| Present {
                     confirmed: reports.get(&replica.group.key()).cloned(),
                     ..memory.present(*partition, &replica.group)

@@ -138,7 +138,7 @@ impl Reconciler {
         let initial = state.partitions.get(&id).map_or(&[][..], |partition| &partition.initial_replicas);
         if initial == [replica]
             && state.current_replicas(id) == [replica]
-            && group.damage().is_none()
+            && !group.condition().is_stopped()
             && !group.is_initialized().await.map_err(refused)?
         {
             return Err(refused(format!(
@@ -180,7 +180,7 @@ impl Reconciler {
             if !voters.contains(&key.replica) {
                 continue;
             }
-            if replica.group.damage().is_some() {
+            if replica.group.condition().is_stopped() {
                 continue; // a quarantined replica does not respond
             }
             let waited = since.entry(key).or_insert_with(Instant::now).elapsed();

@@ -41,7 +41,7 @@ impl Reconciler {
         let mut is_any = false;
         let mut proposals = Vec::new();
         for (id, replica) in self.replicas.all() {
-            if replica.group.damage().is_some() {
+            if replica.group.condition().is_stopped() {
                 continue;
             }
             let (known, status) = (replica.totals.assignment(), replica.group.status());

@@ -131,7 +131,7 @@ pub(crate) async fn count(quotas: Weak<Quotas>) {
             replica.totals.usage.get(&prefixes).is_some_and(|(_, bytes)| !bytes.contains(&None))
         };
         replicas.retain(|(_, replica)| {
-            !prefixes.is_empty() && replica.group.damage().is_none() && !is_counted(replica)
+            !prefixes.is_empty() && !replica.group.condition().is_stopped() && !is_counted(replica)
         });
         replicas.sort_by_cached_key(|(_, replica)| !replica.group.leads());
         for (partition, replica) in replicas {

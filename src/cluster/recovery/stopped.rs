@@ -83,7 +83,7 @@ impl StoppedNode {
                 last_hash: totals.assignment().filter(|it| it.is_open).map(|it| it.last),
                 voters: survivor.voters.iter().map(|set| set.iter().map(|id| id.0).collect()).collect(),
                 problem,
-                is_doubtful: lineage.is_isolated() || doubts.is_doubtful(key) || doubts.is_contradicted(key),
+                is_doubtful: lineage.is_isolated() || doubts.log(key) != crate::raft::Log::Trusted,
             });
         }
         Ok(Report {

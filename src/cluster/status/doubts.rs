@@ -6,12 +6,13 @@ use super::ClusterStatus;
 use super::tracker::Subject;
 use crate::problem::{Problem, kinds};
 use crate::proto::v1;
+use crate::raft::Vote;
 use crate::types::{LogKey, NodeId, PartitionId};
 
 impl ClusterStatus {
     fn doubtful_keys(&self) -> Vec<LogKey> {
         let mut groups = self.replicas.groups();
-        groups.retain(|group| group.is_doubtful() && group.damage().is_none() && !group.is_last_copy());
+        groups.retain(|group| group.condition().may_vote() == Vote::AboveFloor && !group.is_last_copy());
         groups.iter().map(|group| group.key()).collect()
     }
 

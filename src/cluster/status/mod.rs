@@ -188,7 +188,7 @@ impl ClusterStatus {
             })
             .collect();
         // An excluded node has no current information about the partitions.
-        let is_excluded = self.view.exclusion().is_some();
+        let is_excluded = self.view.is_excluded();
         let partitions: Vec<v1::Partition> = (cluster.routing.routes().iter())
             .filter(|_| !is_excluded)
             .map(|route| {

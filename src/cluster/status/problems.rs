@@ -13,7 +13,7 @@ use crate::hint::SAVE_LAST_COPY;
 use crate::meta::{self, CreationState, Desired, MemberState, Presence};
 use crate::problem::{Problem, kinds};
 use crate::proto::v1;
-use crate::raft::{Role, Status};
+use crate::raft::{Condition, Log, Records, Role, Status};
 use crate::replicas::Replica;
 use crate::runtime::unix_ms;
 use crate::types::{GroupId, LogKey, NodeId, PartitionId};
@@ -53,36 +53,31 @@ fn leaving_members(state: &meta::State) -> impl Iterator<Item = (NodeId, &str)> 
 
 /// Describes a replica that is contradicted, quarantined or suspect.
 fn corruption(id: PartitionId, replica: &Replica) -> Option<Problem> {
-    if replica.group.is_contradicted() {
-        let message = format!(
-            "the replica of partition {id} is stopped and kept: its leader contradicts writes that it has applied"
-        );
-        return Some(Problem::new(kinds::REPLICA_CONTRADICTED, message).in_partitions([id]));
-    }
-    let problem = if let Some(why) = replica.group.damage() {
-        Problem::new(
-            kinds::REPLICA_QUARANTINED,
-            format!("the replica of partition {id} is quarantined: {why}"),
-        )
-    } else {
-        let why = replica.group.suspicion()?;
-        let message = match replica.group.is_last_copy() {
-            true => format!(
-                "the replica of partition {id} failed verification, and serves only stale reads: {why}"
-            ),
-            false => format!(
-                "the replica of partition {id} failed verification, and no majority confirms the correct data: while it \
-                 leads, the partition serves only stale reads: {why}"
-            ),
-        };
-        Problem::new(kinds::REPLICA_SUSPECT, message)
+    let Condition { records, log, is_last_copy } = replica.group.condition();
+    let problem =
+        |kind, what| Problem::new(kind, format!("the replica of partition {id} {what}")).in_partitions([id]);
+    let (kind, what) = match records {
+        _ if log == Log::Contradicted => {
+            let what = "is stopped and kept: its leader contradicts writes that it has applied";
+            return Some(problem(kinds::REPLICA_CONTRADICTED, what.to_string()));
+        }
+        Records::Intact => return None,
+        Records::Quarantined(why) => (kinds::REPLICA_QUARANTINED, format!("is quarantined: {why}")),
+        Records::Suspect(why) if is_last_copy => {
+            (kinds::REPLICA_SUSPECT, format!("failed verification, and serves only stale reads: {why}"))
+        }
+        Records::Suspect(why) => {
+            let what = "failed verification, and no majority confirms the correct data: while it leads, the partition \
+                        serves only stale reads";
+            (kinds::REPLICA_SUSPECT, format!("{what}: {why}"))
+        }
     };
-    Some(with_fix_for_last_copy(problem, replica).in_partitions([id]))
+    Some(with_fix_for_last_copy(problem(kind, what), replica))
 }
 
 /// Describes a failed read, until a scrub has decided about its replica.
 fn read_failure(id: PartitionId, replica: &Replica) -> Option<Problem> {
-    let why = replica.read_failure.lock().clone().filter(|_| corruption(id, replica).is_none())?;
+    let why = replica.read_failure.lock().clone().filter(|_| replica.group.condition().is_intact())?;
     let problem = Problem::new(kinds::READ_FAILED, format!("a part of partition {id} can't be read: {why}"));
     Some(with_fix_for_last_copy(problem, replica).in_partitions([id]))
 }
@@ -195,7 +190,7 @@ impl ClusterStatus {
             problem.report(&[self.view.name()], since)
         });
         let mut problems: Vec<v1::Problem> = own.collect();
-        let Some(cluster) = self.view.cluster().filter(|_| self.view.exclusion().is_none()) else {
+        let Some(cluster) = self.view.cluster().filter(|_| !self.view.is_excluded()) else {
             return problems;
         };
         for (number, name) in leaving_members(&cluster.state) {
@@ -282,9 +277,9 @@ impl ClusterStatus {
         if self.router.leaders.is_closed() {
             problems.push(Problem::new(kinds::SHUTTING_DOWN, "the node is stopping"));
         }
-        if let Some(exclusion) = self.view.exclusion() {
-            // All other problems are consequences of this one.
-            problems.push(exclusion);
+        if self.view.is_excluded() {
+            // All other problems are consequences of these.
+            problems.extend(self.view.exclusions().problems());
             return problems;
         }
         let Some(local_member) = self.view.local_member() else {
@@ -314,7 +309,7 @@ impl ClusterStatus {
         }
         for (id, replica) in self.replicas.all() {
             problems.extend(corruption(id, &replica));
-            if replica.totals.is_halted() && replica.group.damage().is_none() {
+            if replica.knows_of_halt() {
                 let message = format!(
                     "the replicas of partition {id} differ, and no majority agrees: the partition serves \
                          only stale reads"
@@ -405,7 +400,7 @@ impl ClusterStatus {
             cluster.as_ref().is_some_and(|cluster| !cluster.state.current_replicas(id).contains(&here))
         };
         (self.replicas.all().into_iter())
-            .filter(|(id, replica)| replica.group.damage().is_none() && !moves_away(*id, replica))
+            .filter(|(id, replica)| !replica.group.condition().is_stopped() && !moves_away(*id, replica))
             .filter(|(id, replica)| {
                 let status = replica.group.status();
                 // A new replica does not know the members of its group until the leader has added it.

@@ -16,8 +16,8 @@ impl ClusterStatus {
     /// Returns the reasons why another node would serve clients better. The node is ready if there are none.
     pub fn unready(&self) -> Vec<Problem> {
         let mut problems = self.problems();
-        let (Some(cluster), Some(me), None) =
-            (self.view.cluster(), self.view.local_member(), self.view.exclusion())
+        let (Some(cluster), Some(me), false) =
+            (self.view.cluster(), self.view.local_member(), self.view.is_excluded())
         else {
             return problems;
         };

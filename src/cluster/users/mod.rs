@@ -77,7 +77,7 @@ pub(crate) async fn run(users: Weak<UserDirectory>, mut lag: Lag, mut is_review_
             states.mark_unchanged();
         }
         let (mut reported, mut removed) =
-            (strong.transport.users_revision().newest(), strong.view.exclusion.subscribe());
+            (strong.transport.users_revision().newest(), strong.view.exclusions.subscribe());
         if strong.publish_users(&mut lag) && std::mem::take(&mut is_review_due) {
             strong.list_users_for_review();
         }
@@ -142,10 +142,8 @@ impl UserDirectory {
         });
         let (own, newest) = (state.users.revision, *self.transport.users_revision().newest().borrow());
         let why = lag.update(Revisions { own, newest, is_complete }, Instant::now());
-        let outdated = match self.view.is_removed() {
-            true => self.view.exclusion().map(|problem| problem.message),
-            false => why.map(|why| format!("node \"{}\" serves no users: it {why}", self.view.name())),
-        };
+        let lags = why.map(|why| format!("node \"{}\" serves no users: it {why}", self.view.name()));
+        let outdated = self.view.exclusions().removed.or(lags);
         // Open nodes don't check tokens.
         let outdated = outdated.filter(|_| self.is_secured);
         let is_cut_off = self.is_secured && outdated.is_none() && lag::is_cut_off(contact.silence());

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::error::{Error, Reason, Result};
 use crate::kv::Write;
-use crate::raft::{Group, Keyspace, KeyspaceView, ReadError};
+use crate::raft::{Group, Keyspace, KeyspaceView, Objection, ReadError, Service};
 use crate::replicas::{LocalReplica, Replica, Replicas};
 use crate::request::{Consistency, Deadline};
 use crate::types::PartitionId;
@@ -28,7 +28,7 @@ impl Replicas {
     ) -> Result<()> {
         // The replicas would reject the command anyway, but its stamp would advance the partition time. Records
         // could then expire before clients can renew them.
-        if replica.totals.assignment().is_some() && replica.group.damage().is_none() {
+        if replica.totals.assignment().is_some() && !replica.group.condition().is_stopped() {
             self.check_open(partition, replica)?;
         }
         self.check_intact(partition, replica)?;
@@ -46,8 +46,8 @@ impl Replicas {
         if replica.totals.is_halted() {
             return Err(halted_error(partition));
         }
-        // A suspect replica could check preconditions against corrupted records.
-        if replica.group.is_suspect() {
+        // A suspect replica could check preconditions against corrupted records. A stopped one refuses the call by itself.
+        if replica.group.condition().may_serve(Service::Current) == Err(Objection::Suspect) {
             return Err(suspect_error(partition));
         }
         Ok(())
@@ -102,9 +102,8 @@ impl Replicas {
     /// Checks that a key that was not found does not exist. fjall reports what it can't read, but sled leaves it out. A
     /// replica that has lost its range may never have received all keys of it.
     pub(super) fn check_complete(&self, partition: PartitionId, replica: &Replica) -> Result<()> {
-        let is_corrupted = replica.group.damage().is_some() || replica.group.is_suspect();
         let hides_losses = self.store.engine().kind() == storage::Kind::Sled || replica.has_lost_range();
-        if !is_corrupted || !hides_losses {
+        if !hides_losses || replica.group.condition().is_intact() {
             return Ok(());
         }
         let message = format!("this node's replica of partition {partition} is corrupted, and may lack keys");
@@ -135,13 +134,12 @@ impl Replicas {
     ) -> Result<(Replica, Keyspace)> {
         let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
         let keyspace = self.keyspace(partition, &replica.group, consistency, deadline).await?;
-        match consistency {
-            // Check this after obtaining the keyspace. If the partition is not halted at this point, the records in the
-            // keyspace are from before any halt.
-            Consistency::Linearizable if replica.totals.is_halted() => Err(halted_error(partition)),
-            Consistency::Linearizable if replica.group.is_suspect() => Err(suspect_error(partition)),
-            _ => Ok((replica, keyspace)),
+        // Check this after obtaining the keyspace. If the partition is not halted at this point, the records in the
+        // keyspace are from before any halt.
+        if consistency == Consistency::Linearizable {
+            self.check_intact(partition, &replica)?;
         }
+        Ok((replica, keyspace))
     }
 
     /// Returns a group's records at the requested consistency level, even if the partition is halted.
@@ -175,6 +173,6 @@ impl Replicas {
 impl LocalReplica {
     /// Returns whether the replica is quarantined, and can't read which keys it holds.
     fn has_lost_range(&self) -> bool {
-        self.group.damage().is_some() && self.totals.assignment().is_none()
+        self.group.condition().is_stopped() && self.totals.assignment().is_none()
     }
 }

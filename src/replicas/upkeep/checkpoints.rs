@@ -117,7 +117,7 @@ impl Replicas {
             match group.checkpointed(applied, is_low, lagging_entries_max).await {
                 Ok(()) => {}
                 // The replica was destroyed in the meantime, or it is quarantined.
-                Err(error) if held().is_none_or(|group| group.damage().is_some()) => {
+                Err(error) if held().is_none_or(|group| group.condition().is_stopped()) => {
                     tracing::info!(%key, %error, "log not purged: its replica has stopped");
                 }
                 Err(error) => return Err(error.to_string()),

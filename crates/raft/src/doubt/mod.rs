@@ -11,6 +11,7 @@ pub(super) mod floor;
 pub(super) mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use parking_lot::Mutex;
@@ -18,6 +19,7 @@ use rushkv_base::types::{GroupId, LogKey, NodeId, ReplicaId};
 use rushkv_storage::wal;
 use tokio::sync::watch;
 
+use crate::group::condition::Log;
 use floor::Floor;
 
 /// The part of [`Doubts`] that has to survive a restart.
@@ -37,6 +39,8 @@ pub struct StoredDoubts {
 pub struct Doubts {
     state: Mutex<State>,
     raised: watch::Sender<()>,
+    /// False only if no replica is doubtful or contradicted. That saves each call and each message the lock.
+    is_any: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -69,7 +73,8 @@ impl State {
 
 impl Doubts {
     pub fn new(stored: StoredDoubts) -> Doubts {
-        Doubts { state: Mutex::new(State { stored, ..State::default() }), ..Doubts::default() }
+        let is_any = AtomicBool::new(stored != StoredDoubts::default());
+        Doubts { state: Mutex::new(State { stored, ..State::default() }), is_any, ..Doubts::default() }
     }
 
     pub fn stored(&self) -> StoredDoubts {
@@ -79,6 +84,7 @@ impl Doubts {
     /// Makes all replicas of the node doubtful, also those that it opens later.
     pub fn raise(&self, witness: Option<NodeId>) {
         let mut state = self.state.lock();
+        self.is_any.store(true, Ordering::SeqCst);
         state.stored.witness = witness.or(state.stored.witness);
         state.holders.clear();
         state.stored.cleared = Some(BTreeSet::new());
@@ -118,12 +124,22 @@ impl Doubts {
         if !replicas.iter().any(|key| state.is_doubtful(*key)) {
             state.stored.cleared = None;
             state.stored.witness = None;
+            self.is_any.store(!state.stored.contradicted.is_empty(), Ordering::SeqCst);
             state.surveys.clear();
         }
     }
 
-    pub fn is_doubtful(&self, key: LogKey) -> bool {
-        self.state.lock().is_doubtful(key)
+    /// Returns how far the log of a replica is trusted.
+    pub fn log(&self, key: LogKey) -> Log {
+        if !self.is_any.load(Ordering::SeqCst) {
+            return Log::Trusted;
+        }
+        let state = self.state.lock();
+        // A contradiction in group 0 counts for all replicas, which could otherwise be moved to the wrong nodes.
+        if state.stored.contradicted.iter().any(|one| *one == key || one.group == GroupId::META) {
+            return Log::Contradicted;
+        }
+        if state.is_doubtful(key) { Log::Doubtful } else { Log::Trusted }
     }
 
     /// Returns the voters that a doubtful replica waits for, if its group could serve without them.
@@ -148,12 +164,9 @@ impl Doubts {
 
     /// Records that a replica may have the only copy of acknowledged writes, and must be kept (invariant 40).
     pub fn mark_contradicted(&self, key: LogKey) {
-        self.state.lock().stored.contradicted.insert(key);
-    }
-
-    /// A contradiction in group 0 counts for all replicas, which could otherwise be moved to the wrong nodes.
-    pub fn is_contradicted(&self, key: LogKey) -> bool {
-        self.state.lock().stored.contradicted.iter().any(|one| *one == key || one.group == GroupId::META)
+        let mut state = self.state.lock();
+        self.is_any.store(true, Ordering::SeqCst);
+        state.stored.contradicted.insert(key);
     }
 
     /// Succeeds if a replica is free of doubt, or has a floor that `allows` a message.

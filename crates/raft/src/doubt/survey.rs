@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Doubts;
 use super::floor::{self, Floor, Report, Reports};
+use crate::group::condition::Log;
 use crate::group::status::LastContact;
 use crate::log::storage::LogStore;
 use crate::network::carrier::{Carrier, Class, Route};
@@ -67,12 +68,12 @@ impl Surveyor {
         let Surveyor { key, doubts, .. } = self;
         let generation = doubts.generation();
         let began = Instant::now();
-        if !doubts.is_doubtful(*key) {
+        if doubts.log(*key) != Log::Doubtful {
             return Some(());
         }
         loop {
             self.raft.runtime_config().elect(doubts.may_lead(self.log.log()));
-            if !doubts.is_doubtful(*key) || doubts.generation() != generation {
+            if doubts.log(*key) != Log::Doubtful || doubts.generation() != generation {
                 return Some(());
             }
             let age = began.elapsed();

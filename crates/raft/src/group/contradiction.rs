@@ -7,22 +7,15 @@ use rushkv_base::runtime;
 use rushkv_base::types::LogId;
 
 use super::Group;
+use super::condition::Log;
 use crate::codec::encode_entry;
 use crate::doubt::floor::Report;
 use crate::network::message::{Request, SnapshotRequest};
 use crate::types::{Entry, log_id};
 
-/// Why a contradicted replica has stopped.
-pub(super) const CONTRADICTED: &str = "a leader has contradicted an entry that this node has applied";
-
 impl Group {
-    /// Returns whether this replica has stopped because of a contradiction. Nothing may replace or destroy it.
-    pub fn is_contradicted(&self) -> bool {
-        self.store.doubts().is_contradicted(self.key)
-    }
-
     pub fn stop_if_contradicted(&self) {
-        if self.is_contradicted() && self.damage.set(CONTRADICTED.to_string()).is_ok() {
+        if self.condition().log == Log::Contradicted {
             let group = self.clone();
             runtime::spawn(async move { group.shutdown().await });
         }

@@ -5,6 +5,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
+use super::condition::{Log, Vote};
 use super::read_index;
 use super::read_index::Verdict;
 use crate::Group;
@@ -45,11 +46,6 @@ impl Group {
         })
     }
 
-    /// Returns whether this replica may have forgotten votes or entries.
-    pub fn is_doubtful(&self) -> bool {
-        self.store.doubts().is_doubtful(self.key)
-    }
-
     /// Refuses a request that this replica might have refused before it became doubtful (invariant 38).
     fn check_doubt(&self, request: &Request) -> Result<(), String> {
         let doubts = self.store.doubts();
@@ -79,12 +75,17 @@ impl Group {
         let bytes = message.len();
         let raft = self.raft.clone();
         let request = Request::decode(route.from, message).map_err(|error| error.to_string())?;
-        if let Some(why) = self.damage() {
+        let condition = self.condition();
+        let vote = condition.may_vote();
+        if vote == Vote::Never {
             return match request {
-                Request::Report if self.is_contradicted() => {
+                Request::Report if condition.log == Log::Contradicted => {
                     Ok(Box::pin(std::future::ready(Ok(encode_report(&self.report_stopped())))))
                 }
-                _ => Err(format!("the replica is quarantined: {why}")),
+                _ => Err(format!(
+                    "the replica is quarantined: {}",
+                    condition.stop_reason().unwrap_or_default()
+                )),
             };
         }
         self.check_history(&request)?;
@@ -94,11 +95,13 @@ impl Group {
         if is_first_contact || matches!(request, Request::Append(_)) {
             self.last_contact.note(route.from);
         }
-        self.check_doubt(&request)?;
+        if vote == Vote::AboveFloor {
+            self.check_doubt(&request)?;
+        }
         match request {
             Request::Report => {
                 let permit = reserve(&self.controls, 1)?;
-                let is_doubtful = self.is_doubtful();
+                let is_doubtful = vote == Vote::AboveFloor;
                 Ok(enqueue(async move {
                     let _permit = permit;
                     let report = survey::report(&raft, is_doubtful).await.ok_or("the group has stopped")?;
@@ -158,8 +161,8 @@ impl Group {
                 //
                 // If this replica was quarantined in the meantime, it must not reject the leader. Its core has stopped,
                 // so the leader would never learn of the newer vote, and all of the leader's reads would fail.
-                let verdict = match (read_index::verdict(&self.log, &vote), self.damage()) {
-                    (Verdict::Superseded, Some(_)) => Verdict::Unknown,
+                let verdict = match (read_index::verdict(&self.log, &vote), self.condition().may_vote()) {
+                    (Verdict::Superseded, Vote::Never) => Verdict::Unknown,
                     (verdict, _) => verdict,
                 };
                 Ok(Box::pin(std::future::ready(Ok(encode_confirm_answer(verdict)))))

@@ -141,7 +141,7 @@ impl Group {
         expect: LogId,
         deadline: Instant,
     ) -> Changed {
-        if let Some(why) = self.damage() {
+        if let Some(why) = self.condition().stop_reason() {
             return Err(MembershipError::Invalid(format!("this replica is quarantined: {why}")));
         }
         let raft = self.raft.clone();

@@ -4,6 +4,7 @@
 //! confirmation. Queues are bounded. If a queue is full, a new request is rejected before it has any effect.
 
 pub(super) mod batching;
+pub(crate) mod condition;
 mod contradiction;
 pub(super) mod creation;
 pub(super) mod destroy;
@@ -27,6 +28,7 @@ use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::error::RaftError;
 use parking_lot::Mutex;
+use rushkv_base::corruption::Corruption;
 use rushkv_base::fair_limit::FairLimit;
 use rushkv_base::limits::{GROUP_PENDING_BYTES_MAX, PROPOSAL_BYTES_MIN};
 use rushkv_base::runtime;
@@ -51,6 +53,7 @@ use crate::state::machine::{AnyMachine, Machine};
 use crate::state::replica_store::{CommitRecord, Store};
 use crate::state::state_machine::{CurrentKeyspace, Damage, Failure, MachineLifetime, StateMachine};
 use batching::{NextRound, Proposal, ProposalGate, Proposer, read_all};
+use condition::{Condition, Log, Objection, Records, Service, Vote};
 use election::{config, count_elections};
 use inbound::{APPEND_BYTES_MAX, CONTROLS_MAX};
 use read_index::Claim;
@@ -119,7 +122,7 @@ pub struct Group {
     pub(super) keyspace: CurrentKeyspace,
     damage: Damage,
     failure: Failure,
-    pub(super) suspicion: Suspicion,
+    suspicion: Arc<Suspicion>,
     machine_lifetime: MachineLifetime,
     proposals: mpsc::Sender<Proposal>,
     requests: Arc<Requests>,
@@ -227,9 +230,6 @@ impl Group {
         let (machine_lifetime, committed) = (state_machine.lifetime(), state_machine.commit_record());
         let requests = state_machine.requests();
         let doubts = store.doubts().clone();
-        if doubts.is_contradicted(key) {
-            damage.get_or_init(|| contradiction::CONTRADICTED.to_string());
-        }
         let config = config(key).validate().map_err(|error| open_error(error.to_string()))?;
         let outgoing = Outgoing::default();
         let peers = Peers::new(key, carrier.clone(), metrics.clone(), outgoing.clone(), doubts.clone());
@@ -320,7 +320,7 @@ impl Group {
         let waits_for_node = key.group == GroupId::META && group.is_last_copy();
         group.raft.runtime_config().elect(group.may_lead() && !waits_for_node);
         runtime::spawn(surveyor.run(handles));
-        match group.damage() {
+        match group.condition().stop_reason() {
             Some(why) => tracing::error!(%key, why, "replica is quarantined and stays stopped"),
             None => group.raft.run(),
         }
@@ -336,10 +336,17 @@ impl Group {
         self.key
     }
 
-    /// Returns why this replica is quarantined, or `None` if it is not. A quarantined replica is stopped, while the
-    /// node's other replicas keep running.
-    pub fn damage(&self) -> Option<&str> {
-        self.damage.get().map(String::as_str)
+    /// Returns how far this replica is trusted. While it is, this takes no lock.
+    pub fn condition(&self) -> Condition {
+        let records = match self.damage.get() {
+            Some(corruption) => Records::Quarantined(corruption.clone()),
+            None => {
+                self.suspicion.reason(|| self.keyspace.get().id()).map_or(Records::Intact, Records::Suspect)
+            }
+        };
+        let log = self.store.doubts().log(self.key);
+        let is_distrusted = records != Records::Intact || log != Log::Trusted;
+        Condition { records, log, is_last_copy: is_distrusted && self.is_last_copy() }
     }
 
     /// Returns whether this replica has ever been part of a group.
@@ -359,12 +366,16 @@ impl Group {
     }
 
     fn may_lead(&self) -> bool {
-        self.store.doubts().may_lead(&self.log)
+        match self.condition().may_vote() {
+            Vote::Freely => true,
+            Vote::AboveFloor => self.store.doubts().may_lead(&self.log),
+            Vote::Never => false,
+        }
     }
 
     /// Starts an election immediately if this replica is the only voter, instead of waiting for the election timeout.
     pub async fn elect_if_alone(&self) {
-        if self.damage().is_some() || !self.may_lead() {
+        if !self.may_lead() {
             return;
         }
         self.raft.runtime_config().elect(true);
@@ -391,11 +402,9 @@ impl Group {
         demand: Demand,
         deadline: Instant,
     ) -> Result<Bytes, ProposeError> {
-        if let Some(why) = self.damage() {
-            return Err(ProposeError::Damaged(why.to_string()));
-        }
         if !self.may_lead() {
-            return Err(ProposeError::NotLeader { leader: None });
+            let stopped = self.condition().stop_reason().map(|why| ProposeError::Damaged(why.to_string()));
+            return Err(stopped.unwrap_or(ProposeError::NotLeader { leader: None }));
         }
         let bytes = command.len().max(PROPOSAL_BYTES_MIN);
         let reservation = self.proposal_bytes.reserve(demand.user, bytes).ok_or(ProposeError::Overloaded)?;
@@ -427,11 +436,9 @@ impl Group {
 
     /// Starts a linearizable read. The returned keyspace contains every write that was acknowledged before this call.
     pub async fn read(&self, deadline: Instant) -> Result<Keyspace, ReadError> {
-        if let Some(why) = self.damage() {
-            return Err(ReadError::Damaged(why.to_string()));
-        }
         if !self.may_lead() {
-            return Err(ReadError::NotLeader { leader: None });
+            let stopped = self.condition().stop_reason().map(|why| ReadError::Damaged(why.to_string()));
+            return Err(stopped.unwrap_or(ReadError::NotLeader { leader: None }));
         }
         if self.leads_alone() {
             return Ok(self.keyspace.get());
@@ -465,12 +472,9 @@ impl Group {
     }
 
     /// Returns this replica's records without contacting other replicas. The records may be stale.
-    ///
-    /// A quarantined replica only returns them if it is the last copy. It has stopped before the entry that it could not
-    /// apply, and no majority can have outvoted it, so each record with a valid checksum was once current.
     pub fn stale(&self) -> Result<Keyspace, ReadError> {
-        match self.damage() {
-            Some(why) if !self.is_last_copy() => Err(ReadError::Damaged(why.to_string())),
+        match self.condition().may_serve(Service::Stale) {
+            Err(Objection::Stopped(why)) => Err(ReadError::Damaged(why.to_string())),
             _ => Ok(self.keyspace.get()),
         }
     }
@@ -489,7 +493,7 @@ impl Group {
         is_disk_low: bool,
         lagging_entries_max: u64,
     ) -> Result<(), OpenError> {
-        if self.damage().is_some() {
+        if self.condition().is_stopped() {
             // Keep the log of a quarantined replica, because it may be needed to recover data.
             return Ok(());
         }
@@ -573,7 +577,7 @@ impl Group {
         runtime::try_blocking(move || store.mark_damaged(key, &reason))
             .await
             .map_err(|error| OpenError::new(key, error))?;
-        self.damage.get_or_init(|| why);
+        self.damage.get_or_init(|| Corruption::decode(&why));
         self.shutdown().await;
         Ok(())
     }
@@ -592,8 +596,8 @@ impl Group {
         }
     }
 
-    /// Waits until the group has stopped, and returns the reason. If this replica was quarantined (see
-    /// [`Group::damage`]), the process can continue. Otherwise, it must exit.
+    /// Waits until the group has stopped, and returns the reason. If its [`Condition`] has stopped it,
+    /// the process can continue. Otherwise, it must exit.
     pub async fn stopped(&self) -> String {
         self.core_failure().await.to_string()
     }
@@ -602,7 +606,7 @@ impl Group {
         let error = |problem: String| OpenError::new(self.key, problem);
         let mut metrics = self.raft.metrics();
         loop {
-            if let Some(why) = self.damage() {
+            if let Some(why) = self.condition().stop_reason() {
                 return error(format!("the replica is quarantined: {why}"));
             }
             if let Err(fatal) = &metrics.borrow_watched().running_state {
@@ -616,7 +620,7 @@ impl Group {
 
     /// Checks that the consensus core still processes messages.
     pub async fn probe(&self) -> Result<(), OpenError> {
-        if self.damage().is_some() {
+        if self.condition().is_stopped() {
             return Ok(());
         }
         tokio::select! {

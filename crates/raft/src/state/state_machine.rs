@@ -19,6 +19,7 @@ use parking_lot::RwLock;
 use rushkv_base::types::{LogId, LogKey};
 use rushkv_storage::{self as storage, wal};
 
+use rushkv_base::corruption::Corruption;
 use tokio::sync::watch;
 
 use super::keyspace::{Keyspace, KeyspaceView};
@@ -88,7 +89,7 @@ impl CurrentKeyspace {
 }
 
 /// Why a replica is quarantined. Unset if it is not.
-pub(crate) type Damage = Arc<OnceLock<String>>;
+pub(crate) type Damage = Arc<OnceLock<Corruption>>;
 
 /// The error that ended openraft's state machine task, if any. It is stored here because openraft's core may report
 /// only that the task has ended, but not why.
@@ -105,7 +106,7 @@ pub(crate) struct DamageMark {
 impl DamageMark {
     pub(crate) fn set(&self, why: String) -> Result<(), StoreError> {
         self.store.mark_damaged(self.key, &why)?;
-        self.damage.get_or_init(|| why);
+        self.damage.get_or_init(|| Corruption::decode(&why));
         Ok(())
     }
 

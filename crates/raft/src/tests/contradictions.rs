@@ -20,7 +20,7 @@ async fn contradicts(message: impl FnOnce(LogId) -> Bytes) -> bool {
     let route = Route { group: GROUP, from: ReplicaId(2), to: ReplicaId(1) };
     let response = cluster.group(1).receive(route, Class::Append, message(last.unwrap())).await;
     assert_eq!(log.last(), last, "the entry is kept");
-    assert_eq!(response.is_err(), cluster.group(1).is_contradicted());
+    assert_eq!(response.is_err(), cluster.group(1).condition().log == crate::Log::Contradicted);
     response.is_err()
 }
 

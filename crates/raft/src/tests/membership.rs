@@ -251,7 +251,7 @@ async fn a_snapshot_from_a_newer_version_stops_the_replica_without_a_quarantine(
     cluster.start(away).await;
     let why = cluster.group(away).stopped().await;
     assert!(why.contains("start the newer version"), "{why}");
-    assert_eq!(cluster.group(away).damage(), None);
+    assert_eq!(cluster.group(away).condition().stop_reason(), None);
     assert!(!cluster.nodes[&away].disk.store.has_damage().unwrap());
 }
 

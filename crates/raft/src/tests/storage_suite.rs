@@ -315,7 +315,7 @@ async fn a_group_reports_why_its_engine_has_failed() {
     assert!(why.ends_with("simulated disk failure"), "{why}");
     let why = group.probe().await.unwrap_err().to_string();
     assert!(why.ends_with("simulated disk failure"), "{why}");
-    assert_eq!(group.damage(), None, "the replica is not quarantined");
+    assert_eq!(group.condition().stop_reason(), None, "the replica is not quarantined");
 }
 
 mod slow {

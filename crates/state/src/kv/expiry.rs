@@ -171,7 +171,7 @@ async fn run(group: &Group, totals: &Totals, schedule: &RemovalSchedule) {
             if !changes.changed().await {
                 return;
             }
-        } else if group.is_suspect() {
+        } else if !group.condition().is_intact() {
             // This replica rejects all writes, so clients can't renew their records, and the partition time must not
             // advance.
             sleep(TICK_PAUSE_MAX).await;

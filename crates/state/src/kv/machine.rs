@@ -20,6 +20,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use rushkv_base::codec::{Malformed, encode};
+use rushkv_base::corruption::OUTVOTED;
 use rushkv_base::runtime::injected;
 use rushkv_protocol::txn::effect::Changed;
 use rushkv_protocol::write::effect::{Effect, Moment};
@@ -52,9 +53,6 @@ pub(super) const ASSIGNMENTS: &[u8] = b"p";
 pub(super) const IMPORT: &[u8] = b"i";
 pub(super) const TIME: &[u8] = b"c";
 pub(super) const EXPIRIES: u8 = b'e';
-
-/// The stored reason of a quarantine contains this if the replica is intact, but differs from the others.
-pub const OUTVOTED: &str = "the majority of the replicas has";
 
 /// Maximum number of tombstones to delete in one batch. This limit prevents a very large batch after a checkpoint.
 const TOMBSTONES_PER_BATCH: usize = 1024;

@@ -33,7 +33,7 @@ pub use assignment::{Assignment, Assignments, Lift};
 pub use codec::{decode_command, decode_response, encode_command};
 pub use expiry::{Expired, expire};
 pub use import::{Import, Imported};
-pub use machine::{Machine, OUTVOTED};
+pub use machine::Machine;
 pub use published::Totals;
 pub use quota::{Count, FullQuotas, PrefixUsage};
 #[cfg(test)]

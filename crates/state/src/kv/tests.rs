@@ -340,7 +340,7 @@ async fn an_unknown_command_stops_the_node_without_a_quarantine() {
     }
     let why = group.stopped().await;
     assert!(why.contains("99") && why.contains("start the newer version"), "{why}");
-    assert_eq!(group.damage(), None);
+    assert_eq!(group.condition().stop_reason(), None);
     assert!(!replica.is_quarantined());
 }
 

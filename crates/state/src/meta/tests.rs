@@ -567,7 +567,7 @@ async fn a_state_of_a_newer_version_stops_the_node_without_a_quarantine() {
     let mut corrupted = encode_state(&state, 9).to_vec();
     corrupted[0] += 1;
     let replica = StoredReplica::new(&BTreeMap::from([("state".into(), corrupted.into())]));
-    assert!(replica.open(Machine::new().0).await.unwrap().damage().is_some());
+    assert!(replica.open(Machine::new().0).await.unwrap().condition().is_stopped());
     assert!(replica.is_quarantined());
 }
 

@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::MutexGuard;
+use rushkv_base::corruption::MERGING;
 
 use super::merge_filter::Relocated;
 use super::merge_plan::{self, Compaction, MergeStep, Relocation, Shape};
 use super::trees::Tree;
 use super::{Db, WAIT_STEP, convert, internals, io_error};
-use crate::corruption_marker::{self, MERGING};
+use crate::corruption_marker;
 use crate::{Effort, Error, Obstacle, Result, free_bytes};
 
 /// How long a compaction waits for older snapshots to be closed.

@@ -145,7 +145,7 @@ impl Membership {
         }
         if state.has_cluster() {
             peer_state.has_leader = local_member.meta.status().live_leader().is_some();
-            peer_state.is_excluded = self.view.exclusion().is_some();
+            peer_state.is_excluded = self.view.is_excluded();
             peer_state.sealed = state.sealed.is_some();
             peer_state.members = self.members(&state);
             if let Some(settings) = &mut peer_state.settings {

@@ -127,7 +127,10 @@ pub async fn roll_back_majority(seed: u64) {
     faults::heal();
     sleep(Duration::from_secs(15)).await;
 
-    assert!(replica.is_contradicted(), "the replica follows the other history");
+    assert!(
+        replica.condition().log == crate::raft::Log::Contradicted,
+        "the replica follows the other history"
+    );
     let log = sim.process(keeper).unwrap().replicas.wal.log(replica.key());
     assert_eq!(log.id_at(applied.unwrap().index), applied, "the entry is kept");
     put(majority[0], "key").await;

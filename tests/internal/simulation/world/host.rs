@@ -362,11 +362,11 @@ async fn open_observed(replicas: &Replicas, key: LogKey, machine: impl Machine) 
     let (watched, store) = (group.clone(), replicas.store.clone());
     runtime::spawn(async move {
         let why = watched.stopped().await;
-        if watched.is_contradicted() && sim().expects_contradiction.get() {
+        if watched.condition().log == crate::raft::Log::Contradicted && sim().expects_contradiction.get() {
             return;
         }
         // A node would only quarantine such a replica, but nothing here corrupts data.
-        assert!(watched.damage().is_none(), "{key} is corrupted: {why}");
+        assert!(!watched.condition().is_stopped(), "{key} is corrupted: {why}");
         while !store.destroyed_replicas().unwrap().contains(&key) {
             sleep(Duration::from_millis(10)).await;
         }

@@ -287,7 +287,8 @@ mod slow {
                 put_large(engine.as_ref(), &keyspace, words, round * puts..(round + 1) * puts).err()
             });
             // fjall only stops the merges of this keyspace.
-            let why = storage::suspicion(&dir).unwrap().or(keyspace.merge_failure());
+            let why =
+                storage::suspicion(&dir).unwrap().map(|why| why.to_string()).or(keyspace.merge_failure());
             assert!(why.is_some(), "{kind}: {failed:?}");
             // Simulate a restart with a copy of the files, because the failed engine may still hold its lock.
             let after = root.path().join("after");
