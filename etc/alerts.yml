@@ -189,6 +189,15 @@ groups:
           description: "It works much worse than another node, so the others lead in its place."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvnodeimpaired
 
+      - alert: RushKVJobStalled
+        expr: rushkv_node_job_stalled == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The job {{ $labels.name }} of {{ $labels.instance }} does not run"
+          description: "It hangs or has ended, so the node no longer does this work in the background."
+          runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvjobstalled
+
       # Client connections alone can't reach 90 %: the node refuses them earlier.
       - alert: RushKVFileDescriptorsLow
         expr: process_open_fds{job=~"rushkv.*"} / process_max_fds > 0.9

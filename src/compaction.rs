@@ -1,6 +1,6 @@
 //! Returns the space of deleted records to the file system: on request, after many deletes, and when disk space is low.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::{Histogram, Registry};
@@ -20,7 +20,7 @@ use crate::replicas::{Local, Replicas};
 use crate::request::Deadline;
 use crate::router::Router;
 use crate::storage::{self, Effort, Sizes};
-use crate::supervisor::Supervisor;
+use crate::supervisor::{Ending, Pulse};
 use crate::view::ClusterView;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -133,7 +133,6 @@ impl Schedule {
 #[derive(Debug)]
 pub struct Compaction {
     view: Arc<ClusterView>,
-    supervisor: Arc<Supervisor>,
     replicas: Arc<Replicas>,
     router: Arc<Router>,
     audit: Arc<Audit>,
@@ -144,7 +143,6 @@ impl Compaction {
     pub(crate) fn new(local: &Local, router: Arc<Router>, audit: Arc<Audit>) -> Arc<Compaction> {
         Arc::new(Compaction {
             view: local.view.clone(),
-            supervisor: local.supervisor.clone(),
             replicas: local.replicas.clone(),
             router,
             audit,
@@ -153,30 +151,28 @@ impl Compaction {
     }
 }
 
-pub(crate) async fn run(compaction: Weak<Compaction>, seconds: Histogram) {
+pub(crate) async fn run(compaction: Arc<Compaction>, pulse: Pulse, seconds: Histogram) -> Ending {
     let mut schedule = Schedule::new(Instant::now());
     loop {
-        let Some(compaction) = compaction.upgrade() else { return };
-        let is_requested = timeout(CHECK_INTERVAL, compaction.compaction_requested.notified()).await.is_ok();
+        let is_requested =
+            pulse.wait(timeout(CHECK_INTERVAL, compaction.compaction_requested.notified())).await.is_ok();
         let before = compaction.replicas.disk.engine_space();
         if !is_requested && !schedule.is_due(before, Instant::now()) {
             continue;
         }
         let started = Instant::now();
         // Run a checkpoint first. It frees old log segments, and data that the engine keeps for a replay.
-        if let Err(error) = compaction.replicas.checkpoint().await {
-            return compaction.supervisor.fail(format!("checkpoint failed: {error}"));
-        }
+        compaction.replicas.checkpoint().await.map_err(|error| format!("checkpoint failed: {error}"))?;
         let store = compaction.replicas.store.clone();
         let effort = if is_requested || before.is_low { Effort::Thorough } else { Effort::Economical };
         let compacting = tokio::task::spawn_blocking(move || store.engine().compact(before.live, effort));
         // A join error means that the runtime is shutting down.
-        let Ok(compacted) = compacting.await else { return };
+        let Ok(compacted) = compacting.await else { return Ok(()) };
         let obstacle = match compacted {
             Ok(obstacle) => obstacle,
             // The engine is closed, because the node is shutting down.
-            Err(storage::Error::Refused(_)) => return,
-            Err(error) => return compaction.supervisor.fail(format!("compaction failed: {error}")),
+            Err(storage::Error::Refused(_)) => return Ok(()),
+            Err(error) => return Err(format!("compaction failed: {error}")),
         };
         compaction.replicas.disk.set_compaction_obstacle(obstacle);
         let took = started.elapsed();

@@ -1,21 +1,22 @@
 //! Records events in the audit log that must not wait for group 0: compactions, and changes to the cluster secret.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::error::Reason;
 use crate::meta::{Actor, Command};
 use crate::replicas::Local;
 use crate::router::Router;
 use crate::router::cluster_version::COMMIT_TIMEOUT;
+use crate::supervisor::{Ending, Pulse};
 use crate::tls::Tls;
 use crate::view::ClusterView;
 
 /// Maximum number of events that wait for group 0.
-pub(crate) const EVENTS_MAX: usize = 64;
+const EVENTS_MAX: usize = 64;
 
 /// Pause between attempts to record an event.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -29,19 +30,21 @@ pub struct Audit {
     view: Arc<ClusterView>,
     router: Arc<Router>,
     audit_events: mpsc::Sender<Event>,
+    events: tokio::sync::Mutex<mpsc::Receiver<Event>>,
 }
 
 impl Audit {
-    pub(crate) fn new(local: &Local, router: Arc<Router>, audit_events: mpsc::Sender<Event>) -> Arc<Audit> {
-        Arc::new(Audit { view: local.view.clone(), router, audit_events })
+    pub(crate) fn new(local: &Local, router: Arc<Router>) -> Arc<Audit> {
+        let (audit_events, events) = mpsc::channel(EVENTS_MAX);
+        Arc::new(Audit { view: local.view.clone(), router, audit_events, events: events.into() })
     }
 }
 
 /// Proposes the events in order, each until group 0 has accepted or rejected it.
-pub(crate) async fn run(audit: Weak<Audit>, mut events: mpsc::Receiver<Event>) {
-    while let Some((actor, action)) = events.recv().await {
+pub(crate) async fn run(audit: Arc<Audit>, pulse: Pulse) -> Ending {
+    let mut events = audit.events.lock().await;
+    while let Some((actor, action)) = pulse.wait(events.recv()).await {
         loop {
-            let Some(audit) = audit.upgrade() else { return };
             match audit
                 .router
                 .metadata
@@ -55,17 +58,16 @@ pub(crate) async fn run(audit: Weak<Audit>, mut events: mpsc::Receiver<Event>) {
                 }
                 Ok(_) => break,
             }
-            drop(audit);
-            sleep(PAUSE).await;
+            pulse.pause(PAUSE).await;
         }
     }
+    Ok(())
 }
 
 /// Records each change to the secrets of this node.
-pub(crate) async fn watch_secrets(audit: Weak<Audit>, tls: Arc<Tls>) {
+pub(crate) async fn watch_secrets(audit: Arc<Audit>, pulse: Pulse, tls: Arc<Tls>) -> Ending {
     let mut changes = tls.secret_changes();
-    while changes.changed().await.is_ok() {
-        let Some(audit) = audit.upgrade() else { return };
+    while pulse.wait(changes.changed()).await.is_ok() {
         // These digits appear in the names of the CAs, and in `rushkvctl security status`.
         let id = |hash: &[u8; 32]| hash[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let ids: Vec<String> = tls.ca_hashes().iter().map(id).collect();
@@ -74,6 +76,7 @@ pub(crate) async fn watch_secrets(audit: Weak<Audit>, tls: Arc<Tls>) {
             format!("secret rotate: the CAs are now {}", ids.join(",")),
         );
     }
+    Ok(())
 }
 
 impl Audit {

@@ -7,6 +7,7 @@
 mod teams;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::{IntGauge, IntGaugeVec, Registry};
@@ -14,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::cluster::changes::Changes;
 use crate::cluster::moves::throttle::Throttle;
+use crate::cluster::quotas::Quotas;
 use crate::cluster::status::ClusterStatus;
 use crate::cluster::status::replicas::missing_entries;
 use crate::meta;
@@ -32,7 +34,7 @@ use crate::view::identity::Identity;
 const SILENT_MAX: Duration = Duration::from_secs(2);
 
 pub(crate) struct Gauges {
-    pub teams: teams::TeamGauges,
+    pub(crate) teams: teams::TeamGauges,
     pub(crate) info: IntGaugeVec,
     disk_free: IntGauge,
     disk_total: IntGauge,
@@ -72,14 +74,14 @@ pub(crate) struct Gauges {
     followers: Followers,
 }
 
-/// The parts whose state the gauges show.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Sources<'a> {
-    pub view: &'a ClusterView,
-    pub replicas: &'a Replicas,
-    pub status: &'a ClusterStatus,
-    pub changes: &'a Changes,
-    pub throttle: &'a Throttle,
+/// The parts that the gauges describe.
+pub(crate) struct Sources {
+    pub view: Arc<ClusterView>,
+    pub replicas: Arc<Replicas>,
+    pub status: Arc<ClusterStatus>,
+    pub changes: Arc<Changes>,
+    pub throttle: Arc<Throttle>,
+    pub quotas: Arc<Quotas>,
 }
 
 impl Gauges {
@@ -218,7 +220,10 @@ teams: teams::TeamGauges::register(registry)?,
     }
 
     /// Updates the gauges from the current state of the node and its engine.
-    pub fn set(&mut self, node: Sources<'_>, engine: Option<Sizes>) {
+    pub fn set(&mut self, node: &Sources, engine: Option<Sizes>) {
+        if let Ok(state) = node.view.metadata() {
+            self.teams.set(&state.users, &node.quotas.refresh());
+        }
         set(&self.disk_free, node.replicas.disk.free_bytes());
         set(&self.disk_total, node.replicas.disk.total_bytes());
         if let Some(sizes) = engine {

@@ -5,7 +5,7 @@
 //! is outvoted stops when it applies the verdict, and [`super::replace_replica`] replaces it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -24,6 +24,7 @@ use crate::registry::RegistryExt as _;
 use crate::replicas::Replica;
 use crate::replicas::serve::errors::suspect_error;
 use crate::request::Deadline;
+use crate::supervisor::{Ending, Pulse};
 use crate::types::{PartitionId, ReplicaId};
 
 /// Pause between checks of a partition that receives writes.
@@ -96,11 +97,10 @@ impl LastCheck {
 /// The number of time slots over which the first checks are spread.
 const FIRST_CHECK_SLOTS: u32 = 32;
 
-pub(crate) async fn run(integrity: Weak<Integrity>) {
+pub(crate) async fn run(integrity: Arc<Integrity>, pulse: Pulse) -> Ending {
     let mut last_checks: HashMap<PartitionId, LastCheck> = HashMap::new();
     loop {
-        sleep(POLL_INTERVAL).await;
-        let Some(integrity) = integrity.upgrade() else { return };
+        pulse.pause(POLL_INTERVAL).await;
         let led: BTreeMap<PartitionId, Replica> = (integrity.replicas.all().into_iter())
             .filter(|(_, replica)| replica.group.status().role == Role::Leader)
             .collect();

@@ -2,20 +2,21 @@
 //! new replica in place of the corrupted one, and the new replica copies all data from the group's leader.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::Integrity;
 use crate::raft::{Disposal, Log};
 use crate::runtime::unix_ms;
+use crate::supervisor::{Ending, Pulse};
 use crate::types::{LogKey, PartitionId};
 use crate::{dev_build, meta, raft};
 
 /// How often to look for corrupted replicas on this node.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Pause between attempts to replace the same replica. It is long because whatever prevents the replacement usually
 /// lasts for a while.
@@ -23,21 +24,17 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) async fn run(integrity: Weak<Integrity>) {
-    tokio::join!(replace(integrity.clone()), step_down(integrity));
-}
-
-async fn replace(integrity: Weak<Integrity>) {
+pub(crate) async fn run(integrity: Arc<Integrity>, pulse: Pulse) -> Ending {
     let mut tried: HashMap<LogKey, Instant> = HashMap::new();
     loop {
-        sleep(dev_build::pause(CHECK_INTERVAL)).await;
-        let Some(integrity) = integrity.upgrade() else { return };
+        pulse.pause(dev_build::pause(CHECK_INTERVAL)).await;
         let cleanup = integrity.clone();
         // A join error means that the runtime is shutting down.
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || cleanup.remove_replaced_engine()).await {
             tracing::warn!(%error, "failed to remove the corrupted storage engine that was replaced; will retry");
         }
         for (partition, replica) in integrity.replicas.all() {
+            pulse.beat();
             let key = replica.group.key();
             let is_due =
                 tried.get(&key).is_none_or(|last| last.elapsed() >= dev_build::pause(RETRY_INTERVAL));
@@ -61,25 +58,22 @@ async fn replace(integrity: Weak<Integrity>) {
 }
 
 /// Makes this node step down as the leader of partitions whose local replica is suspect. A suspect leader rejects
-/// requests that another leader may be able to serve. This runs separately from `replace`, which contacts other nodes
+/// requests that another leader may be able to serve. This runs separately from [`run`], which contacts other nodes
 /// for one partition after another and would delay the transfer.
-async fn step_down(integrity: Weak<Integrity>) {
-    loop {
-        sleep(dev_build::pause(CHECK_INTERVAL)).await;
-        let Some(integrity) = integrity.upgrade() else { return };
-        let led = integrity.replicas.all().into_iter().filter(|(_, replica)| {
-            integrity.replicas.disposal(replica) == Disposal::Quarantine
-                && replica.group.status().role == raft::Role::Leader
-        });
-        let transfers = led.map(|(partition, replica)| async move {
-            let key = replica.group.key();
-            match replica.group.step_down(Instant::now() + REQUEST_TIMEOUT).await {
-                Ok(_) => tracing::warn!(%partition, %key, "suspect leader has stepped down"),
-                Err(error) => tracing::debug!(%partition, %key, %error, "suspect leader failed to step down"),
-            }
-        });
-        join_all(transfers).await;
-    }
+pub(crate) async fn step_down(integrity: Arc<Integrity>) -> Ending {
+    let led = integrity.replicas.all().into_iter().filter(|(_, replica)| {
+        integrity.replicas.disposal(replica) == Disposal::Quarantine
+            && replica.group.status().role == raft::Role::Leader
+    });
+    let transfers = led.map(|(partition, replica)| async move {
+        let key = replica.group.key();
+        match replica.group.step_down(Instant::now() + REQUEST_TIMEOUT).await {
+            Ok(_) => tracing::warn!(%partition, %key, "suspect leader has stepped down"),
+            Err(error) => tracing::debug!(%partition, %key, %error, "suspect leader failed to step down"),
+        }
+    });
+    join_all(transfers).await;
+    Ok(())
 }
 
 impl Integrity {

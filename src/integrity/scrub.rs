@@ -4,8 +4,8 @@
 //! records that have changed on disk, even if no client reads them. A replica that fails verification is quarantined if
 //! the other replicas hold its data. Otherwise it is suspect: it keeps its files, and serves stale reads.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use prometheus::{IntCounter, IntGauge, Registry};
@@ -25,6 +25,7 @@ use crate::replicas::Replica;
 use crate::replicas::scrub_requests::PendingChecks;
 use crate::runtime::unix_ms;
 use crate::storage;
+use crate::supervisor::{Ending, Pulse};
 use crate::types::PartitionId;
 
 /// The delay between the start of the node and the first scrub.
@@ -97,13 +98,14 @@ impl Drop for StopOnDrop {
     }
 }
 
-pub(crate) async fn run(integrity: Weak<Integrity>, metrics: Metrics) {
+pub(crate) async fn run(integrity: Arc<Integrity>, pulse: Pulse, metrics: Metrics) -> Ending {
     let started = Instant::now();
     let mut last: Option<Instant> = None;
     loop {
-        let Some(integrity) = integrity.upgrade() else { return };
-        // Wake up periodically, because a waiting task must not keep the node alive.
-        let _ = timeout(Duration::from_secs(2), integrity.replicas.scrub_requests.notify.notified()).await;
+        // Nothing notifies of a failed merge, or of the time for the next scrub.
+        let _ = pulse
+            .wait(timeout(Duration::from_secs(2), integrity.replicas.scrub_requests.notify.notified()))
+            .await;
         let PendingChecks { all, unreadable } =
             std::mem::take(&mut *integrity.replicas.scrub_requests.lock());
         let replicas = integrity.replicas.all();
@@ -118,6 +120,7 @@ pub(crate) async fn run(integrity: Weak<Integrity>, metrics: Metrics) {
         };
         if all || is_due && !interval.is_zero() {
             for (partition, replica) in &replicas {
+                pulse.beat();
                 check(&integrity, *partition, replica, &metrics).await;
             }
             metrics.ended.set(i64::try_from(unix_ms() / 1000).unwrap_or(i64::MAX));

@@ -51,6 +51,13 @@ pub const NODE_FAILED: Kind = Kind {
     fix: "fix the cause, and start the node again",
 };
 
+pub const JOB_STALLED: Kind = Kind {
+    reason: "JOB_STALLED",
+    severity: Severity::Warning,
+    title: "A background job of {nodes} does not run",
+    fix: "look for disk errors in the log of its kernel; if there are none, save the log of the node, and restart it",
+};
+
 pub const NODE_FENCED: Kind = Kind {
     reason: exclusions::NODE_FENCED,
     severity: Severity::Critical,

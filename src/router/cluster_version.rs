@@ -6,12 +6,12 @@
 //! An upgrade can therefore be undone for a day, or until someone uses a new feature.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
@@ -19,6 +19,7 @@ use crate::meta;
 use crate::peer;
 use crate::router::metadata::MetadataGroup;
 use crate::runtime::unix_ms;
+use crate::supervisor::Ending;
 use crate::types::NodeId;
 use crate::view::local_member::leads;
 use crate::view::{APPLY_TIMEOUT, Cluster};
@@ -38,7 +39,7 @@ const REFUSAL_PERIOD: Duration = Duration::from_secs(2);
 const UPTIME_MIN: Duration = Duration::from_secs(24 * 3600);
 
 /// How often the leader of group 0 polls the members while it waits to raise the version.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The last attempt to raise the version that failed because of a member.
 #[derive(Debug)]
@@ -49,22 +50,18 @@ pub(crate) struct FailedRaise {
 }
 
 /// Raises the cluster version a day after an upgrade.
-pub(crate) async fn run(metadata: Weak<MetadataGroup>) {
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        let Some(metadata) = metadata.upgrade() else { return };
-        let cluster = metadata
-            .view
-            .cluster()
-            .filter(|cluster| cluster.check_version(meta::supported_version()).is_err());
-        let is_leader = metadata.view.local_member().is_some_and(|local_member| leads(&local_member.meta));
-        let Some(cluster) = cluster.filter(|_| is_leader) else { continue };
-        let known = metadata.supported_versions(&cluster.state, UPTIME_MIN).await;
-        let Some(newest) = cluster.state.common_version(&known) else { continue };
-        if let Err(error) = metadata.cluster_at_version(newest, Instant::now() + COMMIT_TIMEOUT).await {
-            tracing::debug!(%error, "failed to raise the cluster version, retrying");
-        }
+pub(crate) async fn raise_if_due(metadata: Arc<MetadataGroup>) -> Ending {
+    let cluster =
+        metadata.view.cluster().filter(|cluster| cluster.check_version(meta::supported_version()).is_err());
+    let is_leader = metadata.view.local_member().is_some_and(|local_member| leads(&local_member.meta));
+    let Some(cluster) = cluster.filter(|_| is_leader) else { return Ok(()) };
+    let known = metadata.supported_versions(&cluster.state, UPTIME_MIN).await;
+    if let Some(newest) = cluster.state.common_version(&known)
+        && let Err(error) = metadata.cluster_at_version(newest, Instant::now() + COMMIT_TIMEOUT).await
+    {
+        tracing::debug!(%error, "failed to raise the cluster version, retrying");
     }
+    Ok(())
 }
 
 /// Returns whether a process has been running for at least `minimum`. Both times are from the clock of its node, in

@@ -1,9 +1,9 @@
 //! Reads the feed of a partition on any node, and refills the rings of local replicas from other ones.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::leaders::Leaders;
 use crate::budget::Call;
@@ -15,13 +15,14 @@ use crate::replicas::Replicas;
 use crate::replicas::feed::WAIT_MAX;
 use crate::request::{BackfillRequest, FeedRequest, FeedResponse};
 use crate::runtime::injected;
+use crate::supervisor::Ending;
 use crate::types::{NodeId, PartitionId};
 
 /// Timeout of one call, including its wait for changes.
 pub(crate) const CALL_TIMEOUT: Duration = WAIT_MAX.saturating_mul(3);
 
 /// How often to look for rings that have just started.
-const BACKFILL_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const BACKFILL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The feeds of all partitions.
 #[derive(Debug)]
@@ -91,12 +92,9 @@ impl Feeds {
 
 /// Refills the rings that are empty after a restart or a snapshot. Otherwise, a rolling restart or a move would reset each
 /// watcher that is briefly disconnected.
-pub(crate) async fn run_backfills(feeds: Weak<Feeds>) {
-    while let Some(feeds) = feeds.upgrade() {
-        for (partition, replica) in feeds.replicas.all() {
-            feeds.backfill(partition, &replica.feed).await;
-        }
-        drop(feeds);
-        sleep(BACKFILL_INTERVAL).await;
+pub(crate) async fn backfill_all(feeds: Arc<Feeds>) -> Ending {
+    for (partition, replica) in feeds.replicas.all() {
+        feeds.backfill(partition, &replica.feed).await;
     }
+    Ok(())
 }

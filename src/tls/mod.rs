@@ -32,13 +32,14 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector, client, server};
 
+use crate::supervisor::Ending;
 use crate::timed_read::{READ_TIMEOUT, TimedRead};
 use configs::{Configs, Inputs};
 use handshake_limit::HandshakeLimit;
 
 /// How often to check whether the certificates must be replaced, because a file has changed or a day has passed. The
 /// interval is short, because operators wait for it while they replace a secret.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The certificate in `tls.cert_file` is reported as a problem this long before it expires. By then, it should have
 /// been renewed.
@@ -375,12 +376,9 @@ fn explain(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("TLS handshake failed: {cause} ({error})"))
 }
 
-/// Keeps the certificates up to date until the task is aborted.
-pub async fn run(tls: Arc<Tls>) {
-    loop {
-        let tls = tls.clone();
-        // Ignore the result: the call only fails if it panics, which ends the process, or if the runtime stops.
-        let _ = tokio::task::spawn_blocking(move || tls.refresh(READ_TIMEOUT)).await;
-        tokio::time::sleep(REFRESH_INTERVAL).await;
-    }
+/// Keeps the certificates up to date.
+pub async fn refresh(tls: Arc<Tls>) -> Ending {
+    // Ignore the result: the call only fails if it panics, which ends the process, or if the runtime stops.
+    let _ = tokio::task::spawn_blocking(move || tls.refresh(READ_TIMEOUT)).await;
+    Ok(())
 }

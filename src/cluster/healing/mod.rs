@@ -6,11 +6,11 @@
 pub(crate) mod plan;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::status::ClusterStatus;
@@ -21,6 +21,7 @@ use crate::problem::kinds;
 use crate::proto::v1::{self, ReplicaRole};
 use crate::replicas::{Local, Replicas};
 use crate::router::Router;
+use crate::supervisor::{Ending, Pulse};
 use crate::types::{NodeId, PartitionId, ReplicaId};
 use crate::view::ClusterView;
 use crate::{dev_build, placement, raft};
@@ -71,14 +72,13 @@ impl Healer {
     }
 }
 
-pub(crate) async fn run(healer: Weak<Healer>) {
+pub(crate) async fn run(healer: Arc<Healer>, pulse: Pulse) -> Ending {
     // The term in which this node leads group 0, and when it noticed its election.
     let mut leads_since: Option<(u64, Instant)> = None;
     let mut next_report = Instant::now();
     let mut unchanged = (Vec::new(), Instant::now());
     loop {
-        sleep(dev_build::pause(CHECK_INTERVAL)).await;
-        let Some(healer) = healer.upgrade() else { return };
+        pulse.pause(dev_build::pause(CHECK_INTERVAL)).await;
         let Some(local_member) = healer.view.local_member() else { continue };
         let status = local_member.meta.status();
         if status.role != raft::Role::Leader {

@@ -12,7 +12,7 @@ mod sensors;
 mod window;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior};
@@ -21,6 +21,7 @@ use crate::limits::MEMBERS_MAX;
 use crate::proto::v1::Impairment;
 use crate::replicas::Replicas;
 use crate::storage::ReadProbe;
+use crate::supervisor::{Ending, Pulse};
 use crate::transport::Transport;
 use crate::types::NodeId;
 use crate::view::ClusterView;
@@ -31,18 +32,19 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps this node's report in [`Transport::impairments`] up to date.
 pub(crate) async fn run(
-    view: Arc<ClusterView>,
-    replicas: Weak<Replicas>,
+    replicas: Arc<Replicas>,
+    pulse: Pulse,
     transport: Arc<Transport>,
     engine_dir: PathBuf,
-) {
+) -> Ending {
+    let view = &replicas.view;
     let mut causes = Causes::default();
     let (mut writes, mut load) = (Writes::default(), Load::now());
     let mut reads = Reads::start(ReadProbe::new(engine_dir, crate::runtime::unix_ms()));
     let mut tick = tokio::time::interval_at(Instant::now() + MEASURE_INTERVAL, MEASURE_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for number in 0.. {
-        tick.tick().await;
+        pulse.wait(tick.tick()).await;
         let Some(me) = view.own_number() else { continue };
         let started = Instant::now();
         let impairments = transport.impairments();
@@ -57,7 +59,6 @@ pub(crate) async fn run(
         reports.remove(&me);
         let best_peer = reports.values().map(|report| report.level).min();
         reports.insert(me, Impairment { links: links.clone(), ..Impairment::default() });
-        let Some(replicas) = replicas.upgrade() else { return };
         let round = Round {
             took: started.elapsed(),
             is_space_low: replicas.disk.is_low(),
@@ -68,9 +69,10 @@ pub(crate) async fn run(
             best_peer,
         };
         let own = Impairment { links, ..causes.update(round, Instant::now()) };
-        log_change(&view, &before, &own);
+        log_change(view, &before, &own);
         impairments.set_own(own);
     }
+    Ok(())
 }
 
 /// Returns whether health shows a problem for this report.

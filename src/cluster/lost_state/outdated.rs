@@ -2,13 +2,12 @@
 //! [`crate::lineage`]. The transport asks it about Raft's connections, and this module about `Hello`.
 
 use std::collections::BTreeSet;
-use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use rushkv_protocol::address::canonical;
 use rushkv_protocol::rpc::HAS_HINT;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::cluster::membership::Membership;
 use crate::error::{Error, Reason, Result, excerpt};
@@ -18,22 +17,14 @@ use crate::request::Deadline;
 use crate::types::NodeId;
 use crate::view::exclusions::Exclusions;
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Timeout for a `Hello`. A command may need three in a row.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) async fn run(membership: Weak<Membership>) {
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        let Some(membership) = membership.upgrade() else { return };
-        membership.publish_isolation();
-    }
-}
-
 impl Membership {
     /// Stops serving clients and peers while the node is isolated, or its metadata is contradicted.
-    pub(in crate::cluster) fn publish_isolation(&self) {
+    pub(crate) fn publish_isolation(&self) {
         let name = self.view.name();
         let dir = self.data_dir.path().display();
         let is_contradicted =

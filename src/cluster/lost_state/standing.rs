@@ -6,18 +6,18 @@
 //! file `FENCE` until an operator lifts the fence. `docs/decisions/bootstrap.md` explains the two rules.
 
 use std::collections::BTreeSet;
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use rushkv_protocol::address::canonical;
-use tokio::time::sleep;
 
 use crate::cluster::membership::Membership;
 use crate::cluster::membership::bootstrap::intent::{FENCE, JOINING};
 use crate::error::{Error, Reason, Result, excerpt, refused};
 use crate::proto::v1;
 use crate::raft::Role;
+use crate::supervisor::{Ending, Pulse};
 use crate::types::NodeId;
 use crate::view::local_member::LocalMember;
 use crate::{dev_build, meta};
@@ -29,10 +29,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// time.
 const SILENT_CHECKS: u32 = 2;
 
-pub(crate) async fn run(membership: Weak<Membership>) {
+pub(crate) async fn run(membership: Arc<Membership>, pulse: Pulse) -> Ending {
     let (mut silent, mut has_joined) = (0, false);
     loop {
-        let Some(membership) = membership.upgrade() else { return };
         if let Some(local_member) = membership.view.local_member() {
             let has_leader = local_member.meta.status().live_leader().is_some();
             silent = if has_leader { 0 } else { silent + 1 };
@@ -42,11 +41,10 @@ pub(crate) async fn run(membership: Weak<Membership>) {
             }
             membership.ask_members(&local_member, &state, silent >= SILENT_CHECKS).await;
             if membership.view.exclusions().removed.is_some() {
-                return;
+                return pulse.rest().await;
             }
         }
-        drop(membership);
-        sleep(dev_build::pause(CHECK_INTERVAL)).await;
+        pulse.pause(dev_build::pause(CHECK_INTERVAL)).await;
     }
 }
 

@@ -1,44 +1,33 @@
 //! Writes the node's [lineage](crate::lineage) to disk as it changes, and lets all members witness the node's progress.
 
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
-use tokio::time::{sleep, timeout};
+use futures_util::future::join_all;
+use tokio::time::timeout;
 
 use crate::raft::{self, Class, Route};
 use crate::replicas::Replicas;
+use crate::supervisor::{Ending, Pulse};
 use crate::{meta, runtime};
 
 /// A node that is killed forgets at most this much of what it has witnessed.
-const SAVE_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const SAVE_INTERVAL: Duration = Duration::from_millis(100);
 
 const SHOW_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) async fn run(replicas: Weak<Replicas>) {
-    join(save(&replicas), show_progress(&replicas)).await;
-}
-
-async fn save(replicas: &Weak<Replicas>) {
-    loop {
-        sleep(SAVE_INTERVAL).await;
-        let Some(replicas) = replicas.upgrade() else { return };
-        let lineage = replicas.lineage.clone();
-        // A join error means that the runtime is shutting down.
-        if !lineage.is_all_saved()
-            && let Ok(Err(error)) = runtime::spawn_blocking(move || lineage.save_all()).await
-        {
-            return replicas.supervisor.fail(error.to_string());
-        }
+pub(crate) async fn save(replicas: Arc<Replicas>) -> Ending {
+    if replicas.lineage.is_all_saved() {
+        return Ok(());
     }
+    runtime::try_blocking(move || replicas.lineage.save_all()).await
 }
 
 /// Each frame names its sender's last batch, but two followers exchange none. So send each member a harmless message.
-async fn show_progress(replicas: &Weak<Replicas>) {
+pub(crate) async fn show_progress(replicas: Arc<Replicas>, pulse: Pulse) -> Ending {
     let mut shown = 0;
     loop {
-        sleep(SHOW_INTERVAL).await;
-        let Some(replicas) = replicas.upgrade() else { return };
+        pulse.pause(SHOW_INTERVAL).await;
         let batch = replicas.lineage.last_batch();
         let Some(me) = replicas.view.local_member().filter(|_| batch != shown) else { continue };
         shown = batch;

@@ -12,14 +12,13 @@
 //! know. It learns the number from their responses, and uses a higher one for its next announcement.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use rushkv_protocol::address::canonical;
 use rushkv_protocol::backoff::Backoff;
-use tokio::time::sleep;
 
 use super::Membership;
 use super::bootstrap::join::{Channels, HELLO_INTERVAL, call_peer};
@@ -27,6 +26,7 @@ use crate::limits::MEMBERS_MAX;
 use crate::meta;
 use crate::proto::v1::{self, Member};
 use crate::raft::Log;
+use crate::supervisor::{Ending, Pulse};
 use crate::types::NodeId;
 
 /// Maximum time between rounds of announcements while any member is disconnected.
@@ -44,12 +44,11 @@ impl Announcements {
 
 /// Exchanges addresses with the other members while one of them is not connected, or while group 0 has an outdated
 /// record of this node.
-pub(crate) async fn run(membership: Weak<Membership>) {
+pub(crate) async fn run(membership: Arc<Membership>, pulse: Pulse) -> Ending {
     let mut channels = Channels::new();
     let mut backoff = Backoff::new(HELLO_INTERVAL, PAUSE_MAX);
     loop {
-        sleep(backoff.delay()).await;
-        let Some(membership) = membership.upgrade() else { return };
+        pulse.pause(backoff.delay()).await;
         let Some(state) = membership.cluster_state() else { continue };
         if membership.is_up_to_date(&state) {
             backoff.reset();

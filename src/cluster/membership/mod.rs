@@ -36,7 +36,7 @@ pub struct Membership {
     pub(super) replicas: Arc<Replicas>,
     router: Arc<Router>,
     pub(super) transport: Arc<Transport>,
-    pub(super) options: Options,
+    pub(crate) options: Options,
     pub(super) data_dir: Arc<DataDir>,
     /// A random id that identifies this process.
     pub(super) process_id: String,

@@ -3,11 +3,11 @@
 //! group 0, also removes members that no partition needs any more.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::Reconciler;
 use super::leader_transfer::Transfers;
@@ -18,6 +18,7 @@ use crate::meta::{self, MemberState};
 use crate::peer;
 use crate::raft::{Disposal, Group, MembershipError, Removed, Role, Status};
 use crate::replicas::{Confirmed, Replica};
+use crate::supervisor::{Ending, Pulse};
 use crate::types::{GroupId, LogKey, NodeId, PartitionId, ReplicaId};
 use crate::view::local_member::{LocalMember, leads};
 
@@ -48,11 +49,10 @@ pub(crate) struct ReconcileState {
     asked: HashMap<LogKey, Instant>,
 }
 
-pub(crate) async fn run(reconciler: Weak<Reconciler>) {
+pub(crate) async fn run(reconciler: Arc<Reconciler>, pulse: Pulse) -> Ending {
     let mut memory = ReconcileState::default();
     loop {
-        sleep(dev_build::pause(CHECK_INTERVAL)).await;
-        let Some(reconciler) = reconciler.upgrade() else { return };
+        pulse.pause(dev_build::pause(CHECK_INTERVAL)).await;
         let (Some(local_member), Some(cluster)) = (reconciler.view.local_member(), reconciler.view.cluster())
         else {
             continue;

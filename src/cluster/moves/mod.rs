@@ -2,12 +2,12 @@
 //! own: the leader of a group compares its members with the desired ones, and takes one safe step. The nodes open and destroy
 //! their replicas in the same way, so any of them can crash at any time.
 
-mod execute;
+pub mod execute;
 mod leader_transfer;
 pub mod open;
 mod plan;
-mod ranges;
-mod split;
+pub mod ranges;
+pub mod split;
 pub mod throttle;
 
 use std::sync::Arc;
@@ -41,7 +41,7 @@ impl std::fmt::Debug for Hooks {
 #[derive(Debug)]
 pub struct Reconciler {
     pub(super) view: Arc<ClusterView>,
-    pub(super) supervisor: Arc<Supervisor>,
+    supervisor: Arc<Supervisor>,
     pub(super) replicas: Arc<Replicas>,
     router: Arc<Router>,
     hooks: Hooks,
@@ -61,13 +61,5 @@ impl Reconciler {
             state_lock: Default::default(),
             removal_schedule: Default::default(),
         })
-    }
-
-    /// Starts the loops that open, move and destroy replicas. They end when this value is dropped.
-    pub(crate) fn start(self: &Arc<Self>) {
-        self.supervisor.spawn(open::run(Arc::downgrade(self)));
-        self.supervisor.spawn(ranges::run(Arc::downgrade(self)));
-        self.supervisor.spawn(split::run(Arc::downgrade(self)));
-        self.supervisor.spawn(execute::run(Arc::downgrade(self)));
     }
 }

@@ -6,7 +6,7 @@
 //! (invariant 8).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
@@ -15,6 +15,7 @@ use super::{Reconciler, plan};
 use crate::error::{Result, refused};
 use crate::replicas::LocalReplica;
 use crate::router::txn::Resolver;
+use crate::supervisor::{Ending, Pulse};
 use crate::types::{LogKey, NodeId, PartitionId, ReplicaId};
 use crate::view::Cluster;
 use crate::view::local_member::LocalMember;
@@ -41,27 +42,19 @@ pub(crate) async fn catch_up(reconciler: &Arc<Reconciler>) -> Result<()> {
     }
 }
 
-pub(crate) async fn run(reconciler: Weak<Reconciler>) {
+pub(crate) async fn run(reconciler: Arc<Reconciler>, pulse: Pulse) -> Ending {
     let mut waiting_since = BTreeMap::new();
     loop {
-        let Some(strong) = reconciler.upgrade() else { return };
-        let mut local_members = strong.view.local_member.subscribe();
+        let mut local_members = reconciler.view.local_member.subscribe();
         let Some(local_member) = local_members.borrow_and_update().clone() else {
-            drop(strong);
-            if local_members.changed().await.is_err() {
-                return;
-            }
+            drop(pulse.wait(local_members.changed()).await);
             continue;
         };
         let mut states = local_member.state.clone();
         states.mark_unchanged();
-        if let Err(error) = strong.apply_state(&local_member).await {
-            strong.supervisor.fail(error.to_string());
-            return;
-        }
+        reconciler.apply_state(&local_member).await.map_err(|error| error.to_string())?;
         // `|` does not short-circuit, so both functions run.
-        let more = strong.report_created(&mut waiting_since).await | strong.report_destroyed().await;
-        drop(strong);
+        let more = reconciler.report_created(&mut waiting_since).await | reconciler.report_destroyed().await;
         let changed = async {
             tokio::select! {
                 biased;
@@ -71,7 +64,7 @@ pub(crate) async fn run(reconciler: Weak<Reconciler>) {
             }
         };
         // Wait for the next change, but no longer than the pause.
-        drop(timeout(if more { RETRY_PAUSE } else { PAUSE_MAX }, changed).await);
+        drop(pulse.wait(timeout(if more { RETRY_PAUSE } else { PAUSE_MAX }, changed)).await);
     }
 }
 

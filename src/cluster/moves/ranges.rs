@@ -1,7 +1,7 @@
 //! Assigns a range of the hash space to each partition that this node leads. A partition without a range rejects all
 //! keys.
 
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout};
 use super::{Reconciler, plan};
 use crate::kv;
 use crate::raft::Role;
+use crate::supervisor::{Ending, Pulse};
 
 /// Interval between checks while a partition has no range. It is short because clients are waiting for the range.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -20,15 +21,13 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Timeout for one proposal.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) async fn run(reconciler: Weak<Reconciler>) {
+pub(crate) async fn run(reconciler: Arc<Reconciler>, pulse: Pulse) -> Ending {
     loop {
-        let Some(strong) = reconciler.upgrade() else { return };
-        let mut cluster = strong.view.cluster.subscribe();
+        let mut cluster = reconciler.view.cluster.subscribe();
         cluster.mark_unchanged();
-        let pause = if strong.assign_ranges().await { PAUSE } else { PAUSE_MAX };
-        drop(strong);
+        let pause = if reconciler.assign_ranges().await { PAUSE } else { PAUSE_MAX };
         // Wait for the next change, but no longer than the pause.
-        drop(timeout(pause, cluster.changed()).await);
+        drop(pulse.wait(timeout(pause, cluster.changed())).await);
     }
 }
 

@@ -6,14 +6,14 @@
 mod table;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, sleep};
+use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::meta::TokenIndex;
 use crate::peer;
@@ -22,6 +22,7 @@ use crate::proto::v1::QuotaUsage;
 use crate::replicas::quotas::UsageReport;
 use crate::replicas::{Local, Replica, Replicas};
 use crate::runtime;
+use crate::supervisor::{Ending, Pulse};
 use crate::view::ClusterView;
 use table::Table;
 
@@ -82,21 +83,22 @@ impl Quotas {
 }
 
 /// Collects the reports of all nodes. One that hangs does not delay the others.
-pub(crate) async fn collect(quotas: Weak<Quotas>) {
-    let Some(mut users) = quotas.upgrade().map(|quotas| quotas.users.clone()) else { return };
+pub(crate) async fn collect(quotas: Arc<Quotas>, pulse: Pulse) -> Ending {
+    let mut users = quotas.users.clone();
     let mut tick = tokio::time::interval(INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut asked = BTreeSet::new();
     let mut responses = FuturesUnordered::new();
     loop {
-        let response = tokio::select! {
-            biased;
-            Some(response) = responses.next() => Some(response),
-            Ok(()) = users.changed() => None,
-            _ = tick.tick() => None,
+        let trigger = async {
+            tokio::select! {
+                biased;
+                Some(response) = responses.next() => Some(response),
+                Ok(()) = users.changed() => None,
+                _ = tick.tick() => None,
+            }
         };
-        let Some(quotas) = quotas.upgrade() else { return };
-        if let Some((node, report)) = response {
+        if let Some((node, report)) = pulse.wait(trigger).await {
             asked.remove(&node);
             quotas.table.lock().add(report);
             // Otherwise, the last response or the next round includes this one.
@@ -122,10 +124,10 @@ pub(crate) async fn collect(quotas: Weak<Quotas>) {
 }
 
 /// Counts one replica after another, if it lacks a prefix. Followers count, too, so that they can take over without a gap.
-pub(crate) async fn count(quotas: Weak<Quotas>) {
-    while let Some((prefixes, mut replicas)) =
-        quotas.upgrade().map(|quotas| (quotas.prefixes(), quotas.replicas.all()))
-    {
+pub(crate) async fn count(quotas: Arc<Quotas>, pulse: Pulse) -> Ending {
+    loop {
+        let prefixes = quotas.prefixes();
+        let mut replicas = quotas.replicas.all();
         let mut pause = INTERVAL;
         let is_counted = |replica: &Replica| {
             replica.totals.usage.get(&prefixes).is_some_and(|(_, bytes)| !bytes.contains(&None))
@@ -135,12 +137,13 @@ pub(crate) async fn count(quotas: Weak<Quotas>) {
         });
         replicas.sort_by_cached_key(|(_, replica)| !replica.group.leads());
         for (partition, replica) in replicas {
+            pulse.beat();
             if let Err(error) = count_replica(&replica, prefixes.clone()).await {
                 tracing::warn!(%partition, error, "failed to count the usage of quotas; it is too low until a retry succeeds");
                 pause = PAUSE_AFTER_FAILURE;
             }
         }
-        sleep(pause).await;
+        pulse.pause(pause).await;
     }
 }
 

@@ -360,6 +360,7 @@ impl ClusterStatus {
                 self.replicas.all().into_iter().flat_map(|(id, replica)| blocked_transactions(id, &replica)),
             )
             .chain(of_port)
+            .chain(self.supervisor.stalls().into_iter().map(|stall| Problem::new(kinds::JOB_STALLED, stall)))
             .collect()
     }
 

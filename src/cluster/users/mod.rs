@@ -8,7 +8,7 @@ pub mod expiry;
 pub mod lag;
 mod restrictions;
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -23,6 +23,7 @@ use crate::proto::v1;
 use crate::replicas::Local;
 use crate::router::Router;
 use crate::runtime::unix_ms;
+use crate::supervisor::{Ending, Pulse};
 use crate::transport::Transport;
 use crate::types::NodeId;
 use crate::view::ClusterView;
@@ -67,22 +68,25 @@ impl UserDirectory {
 }
 
 /// Publishes the users again whenever they change, or become outdated or current. If `is_review_due`, lists them once.
-pub(crate) async fn run(users: Weak<UserDirectory>, mut lag: Lag, mut is_review_due: bool) {
+pub(crate) async fn run(
+    users: Arc<UserDirectory>,
+    pulse: Pulse,
+    mut lag: Lag,
+    mut is_review_due: bool,
+) -> Ending {
     loop {
-        let Some(strong) = users.upgrade() else { return };
-        let mut local_members = strong.view.local_member.subscribe();
+        let mut local_members = users.view.local_member.subscribe();
         let local_member = local_members.borrow_and_update().clone();
         let mut states = local_member.map(|local_member| local_member.state.clone());
         if let Some(states) = &mut states {
             states.mark_unchanged();
         }
         let (mut reported, mut removed) =
-            (strong.transport.users_revision().newest(), strong.view.exclusions.subscribe());
-        if strong.publish_users(&mut lag) && std::mem::take(&mut is_review_due) {
-            strong.list_users_for_review();
+            (users.transport.users_revision().newest(), users.view.exclusions.subscribe());
+        if users.publish_users(&mut lag) && std::mem::take(&mut is_review_due) {
+            users.list_users_for_review();
         }
-        let is_waiting = lag.is_waiting() || lag::is_cut_off(strong.transport.leader_contact().silence());
-        drop(strong);
+        let is_waiting = lag.is_waiting() || lag::is_cut_off(users.transport.leader_contact().silence());
         let state_changed = async {
             if let Some(states) = &mut states
                 && states.changed().await.is_ok()
@@ -92,14 +96,16 @@ pub(crate) async fn run(users: Weak<UserDirectory>, mut lag: Lag, mut is_review_
             // There is no copy of group 0, or it was closed. Wait for the next one.
             std::future::pending().await
         };
-        // If a receiver fails, the node was dropped, and the loop ends.
-        tokio::select! {
-            () = state_changed => {}
-            _ = local_members.changed() => {}
-            _ = reported.changed() => {}
-            _ = removed.changed() => {}
-            () = sleep(if is_waiting { POLL_INTERVAL } else { CONTACT_INTERVAL }) => {}
-        }
+        let trigger = async {
+            tokio::select! {
+                () = state_changed => {}
+                _ = local_members.changed() => {}
+                Ok(()) = reported.changed() => {}
+                _ = removed.changed() => {}
+                () = sleep(if is_waiting { POLL_INTERVAL } else { CONTACT_INTERVAL }) => {}
+            }
+        };
+        pulse.wait(trigger).await;
     }
 }
 

@@ -1,6 +1,6 @@
 //! Checkpoints make applied entries durable in the engine, so that the log can be purged.
 
-use std::sync::Weak;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use crate::error::{Result, refused};
 use crate::raft::Group;
 use crate::registry::RegistryExt as _;
 use crate::replicas::Replicas;
+use crate::supervisor::{Ending, Pulse};
 
 /// Maximum time until an applied entry is covered by a checkpoint.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
@@ -19,7 +20,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 const CHECKPOINT_INTERVAL_LOW: Duration = Duration::from_secs(5);
 
 /// Interval between checks of the disk and the log.
-pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Registers the metrics of this module.
 ///
@@ -33,27 +34,17 @@ pub(crate) fn register(registry: &Registry) -> prometheus::Result<Histogram> {
     )
 }
 
-pub(crate) async fn watch_log(replicas: Weak<Replicas>, wal: crate::wal::Wal) {
-    let failed = wal.failed().await;
-    if let Some(replicas) = replicas.upgrade() {
-        replicas.supervisor.fail(failed.to_string());
-    }
+pub(crate) async fn watch_log(replicas: Arc<Replicas>, pulse: Pulse) -> Ending {
+    Err(pulse.wait(replicas.wal.failed()).await.to_string())
 }
 
-/// Deletes the records of replicas that have left. This is a task of its own, because it can wait for a merge.
-pub(crate) async fn run_sweeps(replicas: Weak<Replicas>) {
-    loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        let Some(replicas) = replicas.upgrade() else { return };
-        let store = replicas.store.clone();
-        // A join error means that the runtime is shutting down.
-        if let Ok(Err(error)) = crate::runtime::spawn_blocking(move || store.sweep_retired()).await {
-            return replicas.supervisor.fail(format!("failed to delete replaced data: {error}"));
-        }
-    }
+/// Deletes the records of replicas that have left. This is a job of its own, because it can wait for a merge.
+pub(crate) async fn sweep(replicas: Arc<Replicas>) -> Ending {
+    let swept = crate::runtime::try_blocking(move || replicas.store.sweep_retired()).await;
+    swept.map_err(|error| format!("failed to delete replaced data: {error}"))
 }
 
-pub(crate) async fn run_checkpoints(replicas: Weak<Replicas>, checkpoint_seconds: Histogram) {
+pub(crate) async fn run(replicas: Arc<Replicas>, pulse: Pulse, checkpoint_seconds: Histogram) -> Ending {
     let mut last_checkpoint = Instant::now();
     let mut log_bytes = 0;
     let mut applied = 0;
@@ -63,10 +54,7 @@ pub(crate) async fn run_checkpoints(replicas: Weak<Replicas>, checkpoint_seconds
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        tick.tick().await;
-        let Some(replicas) = replicas.upgrade() else {
-            return;
-        };
+        pulse.wait(tick.tick()).await;
         let store = replicas.store.clone();
         // A join error means that the runtime is shutting down.
         let _ = crate::runtime::spawn_blocking(move || store.sync_commit_records()).await;
@@ -85,11 +73,8 @@ pub(crate) async fn run_checkpoints(replicas: Weak<Replicas>, checkpoint_seconds
             continue;
         }
         let timer = checkpoint_seconds.start_timer();
-        if let Err(error) = replicas.checkpoint().await {
-            // The process must exit, because the contents of the disk are unknown after a failed fsync.
-            replicas.supervisor.fail(format!("checkpoint failed: {error}"));
-            return;
-        }
+        // The process must exit, because the contents of the disk are unknown after a failed fsync.
+        replicas.checkpoint().await.map_err(|error| format!("checkpoint failed: {error}"))?;
         timer.observe_duration();
         is_purged = now_applied == applied;
         (last_checkpoint, log_bytes, applied) = (Instant::now(), written, now_applied);

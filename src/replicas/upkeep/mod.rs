@@ -1,4 +1,4 @@
-//! What the replicas of a node need done in the background. `src/jobs.rs` starts it.
+//! What the replicas of a node need done in the background. `node/jobs.rs` starts it.
 
 pub mod checkpoints;
 pub mod old_values;

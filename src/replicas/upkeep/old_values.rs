@@ -1,14 +1,14 @@
 //! Keeps scans of often overwritten keys fast. A memtable of fjall has every write, and a scan steps over all of them. That
 //! shows only in its time, so a slow page asks for a flush.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::sleep;
 
 use crate::replicas::Replicas;
 use crate::runtime;
+use crate::supervisor::{Ending, Pulse};
 
 /// A page is slow if it takes this long, and [`TIME_PER_RECORD`] more for each of its records.
 const TIME_PER_PAGE: Duration = Duration::from_millis(1);
@@ -29,17 +29,14 @@ impl SlowPages {
 }
 
 /// Drops the overwritten values of all replicas after a slow page. No call waits for that.
-pub(crate) async fn run(replicas: Weak<Replicas>) {
-    let Some(SlowPages(slow_pages)) = replicas.upgrade().map(|replicas| replicas.slow_pages.clone()) else {
-        return;
-    };
+pub(crate) async fn run(replicas: Arc<Replicas>, pulse: Pulse) -> Ending {
     loop {
-        slow_pages.notified().await;
-        let Some(engine) = replicas.upgrade().map(|replicas| replicas.store.engine().clone()) else { return };
+        pulse.wait(replicas.slow_pages.0.notified()).await;
+        let engine = replicas.store.engine().clone();
         // The next write or checkpoint reports a failure of the engine.
         if let Err(error) = runtime::try_blocking(move || engine.drop_old_values(&[])).await {
             tracing::debug!(error, "failed to drop overwritten values");
         }
-        sleep(PAUSE).await;
+        pulse.pause(PAUSE).await;
     }
 }

@@ -2,18 +2,22 @@
 //! leaders wait longer after each failed attempt to reach a node. Until the node has caught up, its replicas can't
 //! acknowledge new writes.
 
-use std::sync::Weak;
+use std::sync::Arc;
 
 use tokio::sync::watch;
 
 use crate::replicas::Replicas;
+use crate::supervisor::{Ending, Pulse};
 use crate::transport::ConnectionCounts;
 
-pub(crate) async fn run(replicas: Weak<Replicas>, mut reached: watch::Receiver<ConnectionCounts>) {
+pub(crate) async fn run(
+    replicas: Arc<Replicas>,
+    pulse: Pulse,
+    mut reached: watch::Receiver<ConnectionCounts>,
+) -> Ending {
     let mut known = reached.borrow_and_update().clone();
-    while reached.changed().await.is_ok() {
+    while pulse.wait(reached.changed()).await.is_ok() {
         let now = reached.borrow_and_update().clone();
-        let Some(replicas) = replicas.upgrade() else { return };
         for (peer, _) in now.iter().filter(|(peer, count)| known.get(peer) != Some(count)) {
             for group in replicas.groups() {
                 group.resume_replication(*peer).await;
@@ -21,4 +25,5 @@ pub(crate) async fn run(replicas: Weak<Replicas>, mut reached: watch::Receiver<C
         }
         known = now;
     }
+    Ok(())
 }

@@ -130,6 +130,12 @@ fn register_all(registry: &prometheus::Registry) {
     crate::raft::Metrics::register(registry).unwrap();
     crate::wal::Metrics::register(registry).unwrap();
     crate::replicas::upkeep::checkpoints::register(registry).unwrap();
+    let supervisor = std::sync::Arc::new(crate::supervisor::Supervisor::default());
+    supervisor.register(registry).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    runtime.block_on(async {
+        supervisor.start(crate::supervisor::Job::new("", &supervisor, async |_, _| Ok(())))
+    });
     crate::compaction::register(registry).unwrap();
     crate::daemon::stderr::register(registry).unwrap();
     let gauges = crate::cluster::gauges::Gauges::register(registry).unwrap();

@@ -222,6 +222,22 @@ tests:
           - labels: 'ALERTS{alertname="RushKVNodeImpaired", alertstate="firing", severity="warning", job="rushkv", instance="kv1"}'
             value: 1
 
+  - name: a job that stays stalled, and one that was for a moment
+    interval: 15s
+    input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x60'}
+      - {series: 'rushkv_node_job_stalled{job="rushkv", instance="kv1", name="healing"}', values: '0x19 1x40'}
+      - {series: 'rushkv_node_job_stalled{job="rushkv", instance="kv1", name="moves"}', values: '0x19 1x10 0x29'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 9m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 11m
+        exp_samples:
+          - labels: 'ALERTS{alertname="RushKVJobStalled", alertstate="firing", severity="warning", job="rushkv", instance="kv1", name="healing"}'
+            value: 1
+
   - name: replicas that do not answer
     interval: 15s
     input_series:

@@ -10,8 +10,8 @@
 //! 4. Each node that has applied `CreateCluster` writes its identity and deletes the bootstrap.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -25,6 +25,7 @@ use crate::cluster::membership::group0::Group0Origin;
 use crate::error::{Error, Reason, Result, refused};
 use crate::proto::v1::{self, Member};
 use crate::request::Deadline;
+use crate::supervisor::{Ending, Pulse};
 use crate::transport::{self, Kind, PROTOCOL_MAX, PROTOCOL_MIN};
 use crate::types::NodeId;
 use crate::view::identity::Identity;
@@ -49,10 +50,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Channels to peers by address, kept between rounds.
 pub(in crate::cluster::membership) type Channels = HashMap<String, transport::GatedChannel>;
 
-pub(crate) async fn run(membership: Weak<Membership>) {
+pub(crate) async fn run(membership: Arc<Membership>, pulse: Pulse) -> Ending {
     let mut channels = Channels::new();
     loop {
-        let Some(membership) = membership.upgrade() else { return };
         let done = match membership.view.local_member() {
             None => membership.find_cluster(&mut channels).await.map(|()| false),
             Some(local_member) => membership.continue_bootstrap(&local_member, &mut channels).await,
@@ -62,11 +62,10 @@ pub(crate) async fn run(membership: Weak<Membership>) {
             Ok(false) => {}
             Err(error) => membership.set_waiting_for(format!("the next attempt: {error}")),
         }
-        drop(membership);
-        sleep(crate::dev_build::pause(HELLO_INTERVAL)).await;
+        pulse.pause(crate::dev_build::pause(HELLO_INTERVAL)).await;
     }
     drop(channels);
-    peer_check::run(membership).await;
+    peer_check::run(membership, pulse).await
 }
 
 impl Membership {

@@ -2,17 +2,18 @@
 //! data directory.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rushkv_protocol::address::canonical;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::join::{Channels, HELLO_INTERVAL};
 use super::plan::{PeerCheck, compare_clusters};
 use crate::cluster::membership::Membership;
 use crate::error::{Error, Reason, Result};
 use crate::problem::{Problem, kinds};
+use crate::supervisor::{Ending, Pulse};
 use crate::types::NodeId;
 use crate::{dev_build, meta};
 
@@ -28,22 +29,21 @@ const UNCONFIRMED_INTERVAL: Duration = Duration::from_secs(3);
 const DISSOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Checks the peers for as long as the node runs, because a name or an address can lead to another node at any time.
-pub(crate) async fn run(membership: Weak<Membership>) {
+pub(crate) async fn run(membership: Arc<Membership>, pulse: Pulse) -> Ending {
     let started = Instant::now();
     loop {
-        let Some(membership) = membership.upgrade() else { return };
         let is_new = started.elapsed() < STARTUP_PERIOD;
         let is_confirmed = membership.check_peers(is_new).await.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to join the cluster of a peer");
             false
         });
-        drop(membership);
-        sleep(match (is_confirmed, is_new) {
-            (true, _) => dev_build::pause(CONFIRMED_INTERVAL),
-            (false, true) => HELLO_INTERVAL,
-            (false, false) => dev_build::pause(UNCONFIRMED_INTERVAL),
-        })
-        .await;
+        pulse
+            .pause(match (is_confirmed, is_new) {
+                (true, _) => dev_build::pause(CONFIRMED_INTERVAL),
+                (false, true) => HELLO_INTERVAL,
+                (false, false) => dev_build::pause(UNCONFIRMED_INTERVAL),
+            })
+            .await;
     }
 }
 

@@ -11,7 +11,7 @@
 //!
 //! If a check fails before step 4, everything is unsealed. After a crash, the node continues where it stopped.
 
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -25,6 +25,7 @@ use crate::error::{Error, Reason, Result, excerpt, refused};
 use crate::meta::{self, Command, JoinTarget};
 use crate::proto::v1;
 use crate::request::Deadline;
+use crate::supervisor::{Ending, Pulse};
 use crate::types::PartitionId;
 use crate::view::local_member::leads;
 use crate::{crash_point, kv};
@@ -48,16 +49,14 @@ pub(in crate::cluster) enum Dissolution {
     Decided,
 }
 
-pub(crate) async fn run(membership: Weak<Membership>) {
+pub(crate) async fn run(membership: Arc<Membership>, pulse: Pulse) -> Ending {
     loop {
-        let Some(membership) = membership.upgrade() else { return };
         match membership.continue_dissolution().await {
-            Ok(true) => return,
+            Ok(true) => return pulse.rest().await,
             Ok(false) => {}
             Err(error) => tracing::info!(%error, "failed to dissolve the cluster, retrying"),
         }
-        drop(membership);
-        sleep(HELLO_INTERVAL).await;
+        pulse.pause(HELLO_INTERVAL).await;
     }
 }
 

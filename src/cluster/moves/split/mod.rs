@@ -29,7 +29,7 @@ mod execute;
 mod plan;
 
 use std::collections::BTreeSet;
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -41,6 +41,7 @@ use crate::dev_build;
 use crate::meta::{Split, SplitPhase};
 use crate::replicas::Replicas;
 use crate::runtime::injected;
+use crate::supervisor::{Ending, Pulse};
 use crate::types::PartitionId;
 use execute::Job;
 
@@ -51,30 +52,33 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs one job at a time for each local leader that has work in a split.
-pub(super) async fn run(reconciler: Weak<Reconciler>) {
+pub(crate) async fn run(reconciler: Arc<Reconciler>, pulse: Pulse) -> Ending {
     let mut jobs = FuturesUnordered::new();
     let mut busy = BTreeSet::new();
     let mut attempt = 0;
-    while let Some(strong) = reconciler.upgrade() {
-        let mut clusters = strong.view.cluster.subscribe();
+    loop {
+        let mut clusters = reconciler.view.cluster.subscribe();
         let splits = clusters.borrow_and_update().as_ref().map(|cluster| cluster.state.splits.clone());
         let splits = splits.unwrap_or_default();
         for (&parent, split) in &splits {
-            let id = if cleans_up_early(&strong.replicas, split) { parent } else { split.driver(parent) };
-            let Some(replica) = strong.replicas.replica(id) else { continue };
+            let id = if cleans_up_early(&reconciler.replicas, split) { parent } else { split.driver(parent) };
+            let Some(replica) = reconciler.replicas.replica(id) else { continue };
             if replica.group.leads() && busy.insert(id) {
                 attempt += 1;
-                let job = Job::new(&strong, id, replica, parent, split.child, attempt);
+                let job = Job::new(&reconciler, id, replica, parent, split.child, attempt);
                 jobs.push(run_job(id, job));
             }
         }
-        drop(strong);
-        tokio::select! {
-            biased;
-            Some(id) = jobs.next() => drop(busy.remove(&id)),
-            _ = clusters.changed() => {}
-            () = sleep(if splits.is_empty() { IDLE_INTERVAL } else { CHECK_INTERVAL }) => {}
-        }
+        // Each split reports by itself why it does not continue.
+        let trigger = async {
+            tokio::select! {
+                biased;
+                Some(id) = jobs.next() => drop(busy.remove(&id)),
+                _ = clusters.changed() => {}
+                () = sleep(if splits.is_empty() { IDLE_INTERVAL } else { CHECK_INTERVAL }) => {}
+            }
+        };
+        pulse.wait(trigger).await;
     }
 }
 

@@ -20,8 +20,7 @@ use crate::budget::fair_share::{Pools, Share, Sizes};
 use crate::budget::memory::Memory;
 use crate::budget::{Call, User};
 use crate::cluster::backup::Backups;
-use crate::cluster::healing::{self, Healer};
-use crate::cluster::lost_state::witness;
+use crate::cluster::healing::Healer;
 use crate::cluster::moves::{Hooks, Reconciler};
 use crate::cluster::options::{BootstrapOptions, Security};
 use crate::cluster::settings::ClusterSettings;
@@ -29,9 +28,9 @@ use crate::cluster::status::ClusterStatus;
 use crate::error::Result;
 use crate::lineage::Lineage;
 use crate::meta::{self, Setting};
+use crate::node::jobs::{self, Parts};
 use crate::peer::Peers;
 use crate::raft::{self, Group, Machine, Store};
-use crate::replicas::upkeep::checkpoints::CHECK_INTERVAL;
 use crate::replicas::{Foundation, Local, Replicas};
 use crate::router::Router;
 use crate::router::serve::PeerService;
@@ -192,7 +191,9 @@ impl Host {
         };
         let space = disk_space::Disk::new(self.volume.clone(), DISK_RESERVE_BYTES);
         // Keep few changes, so that they are evicted, and so that responses are full.
-        let memory = Memory { feed_bytes: 24 * 1024, ..Memory::default() };
+        // Write a checkpoint every few seconds at most, so that logs are purged during a run.
+        let checkpoint_log_bytes = *sim().disk_rng.pick(&[0, 1024, 4096]);
+        let memory = Memory { feed_bytes: 24 * 1024, checkpoint_log_bytes, ..Memory::default() };
         let local = Local::new(format!("node{}", self.id.0), memory, space, foundation);
         let tokens = watch::Sender::default().subscribe();
         let router = Router::new(
@@ -335,18 +336,18 @@ async fn run(number: NodeId, process: Process, healer: Arc<Healer>) {
         on_state: Box::new(check_splits),
         open: |replicas, key, machine| Box::pin(open_observed(replicas, key, machine)),
     };
-    runtime::spawn(crate::router::feed::run_backfills(Arc::downgrade(&router.feeds)));
-    let reconciler = Reconciler::new(&local, router, hooks);
-    reconciler.start();
-    runtime::spawn(crate::cluster::lost_state::doubts::run(Arc::downgrade(&reconciler)));
-    runtime::spawn(write_checkpoints(replicas.clone()));
-    runtime::spawn(witness::run(Arc::downgrade(&replicas)));
-    runtime::spawn(run_checks(replicas.clone(), status));
-    let mut is_healing = sim().is_healing.subscribe();
-    runtime::spawn(async move {
-        is_healing.wait_for(|is_healing| *is_healing).await.unwrap();
-        healing::run(Arc::downgrade(&healer)).await;
-    });
+    let reconciler = &Reconciler::new(&local, router.clone(), hooks);
+    let parts = Parts { replicas: &replicas, router: &router, reconciler, healer: &healer, status: &status };
+    for job in jobs::list(parts, None, &prometheus::Registry::new()).unwrap() {
+        let supervisor = supervisor.clone();
+        let mut is_healing = sim().is_healing.subscribe();
+        let is_held = job.name() == "healing";
+        runtime::spawn(async move {
+            is_healing.wait_for(|is_healing| *is_healing || !is_held).await.unwrap();
+            supervisor.start(job);
+        });
+    }
+    runtime::spawn(operate(replicas, supervisor.clone()));
     let why = supervisor.failed().await;
     panic!("{number} has failed: {why}");
 }
@@ -376,21 +377,10 @@ async fn open_observed(replicas: &Replicas, key: LogKey, machine: impl Machine) 
     Ok(group)
 }
 
-/// Writes checkpoints a hundred times as often as an idle node, so that logs are purged during a run.
-async fn write_checkpoints(replicas: Arc<Replicas>) {
+async fn operate(replicas: Arc<Replicas>, supervisor: Arc<Supervisor>) {
     loop {
-        let pause = sim().disk_rng.ms(500, 3000);
-        sleep(pause).await;
-        replicas.checkpoint().await.unwrap();
-        replicas.store.sweep_retired().unwrap();
-    }
-}
-
-async fn run_checks(replicas: Arc<Replicas>, status: Arc<ClusterStatus>) {
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        replicas.disk.refresh();
-        status.update_problems();
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(supervisor.stalls(), [""; 0]);
         accept_loss_of_failed_nodes(&replicas);
     }
 }
