@@ -9,23 +9,24 @@
 //! caller <- [callers] <- complete <- task of the session <------------- peer
 //! ```
 
-use std::collections::{HashMap, VecDeque};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
+use rushkv_protocol::multiplexer::Multiplexer;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::handshake::{PROTOCOL_MIN, name};
 use super::metrics::Outgoing;
 use super::options::Options;
+use crate::error::Happened;
 use crate::limits::{PEER_FRAME_BYTES, PEER_FRAME_MESSAGES_MAX, PEER_MESSAGE_BYTES_MAX};
 use crate::proto::v1;
 use crate::raft::{CarrierError, Class, Route, needed_protocol};
@@ -33,14 +34,8 @@ use crate::types::{GroupId, NodeId, ReplicaId};
 
 type SendResult = Result<Bytes, CarrierError>;
 
-/// The messages for one peer and class. Invariants while the lock is not held:
-///
-/// - Request IDs increase, and are never reused during the lifetime of the link.
-/// - A caller is in `callers` until it gets a response, the connection ends or the caller is dropped. A message in
-///   `queue` has not been sent yet. If a message is not in `queue` but its caller is in `callers`, the message has been
-///   sent.
-/// - Only the currently connected session takes messages from the queue. The queue and `callers` are empty in all
-///   phases except [`Phase::First`] and [`Phase::Up`].
+/// The messages for one peer and class. Only the connected session takes them from the queue. There are no calls in any phase
+/// but [`Phase::First`] and [`Phase::Up`].
 #[derive(Debug)]
 pub(super) struct Link {
     pub peer: NodeId,
@@ -60,19 +55,14 @@ pub(super) struct Link {
 #[derive(Debug)]
 struct State {
     phase: Phase,
-    session: u64,
-    queue: VecDeque<Queued>,
+    calls: Multiplexer<v1::Message, oneshot::Sender<SendResult>>,
     queue_bytes: usize,
-    callers: HashMap<u64, oneshot::Sender<SendResult>>,
-    next_request: u64,
     /// Number of messages in this session that have been queued or sent but not answered, including messages whose
     /// callers no longer wait.
     unanswered: usize,
     /// When the current wait for a response started: at the last response or at the first unanswered message, whichever
     /// is later.
     progress: Instant,
-    /// Waker of the task that takes frames from the queue.
-    frame_waker: Option<Waker>,
 }
 
 #[derive(Debug)]
@@ -87,13 +77,6 @@ enum Phase {
     Closed(String),
 }
 
-#[derive(Debug)]
-struct Queued {
-    request: u64,
-    route: Route,
-    message: Bytes,
-}
-
 impl Link {
     pub(super) fn new(peer: NodeId, class: Class, options: Options, metrics: Outgoing) -> Arc<Link> {
         metrics.connected.set(0);
@@ -105,14 +88,10 @@ impl Link {
             metrics,
             state: Mutex::new(State {
                 phase: Phase::Down("this node has no cluster yet".to_string()),
-                session: 0,
-                queue: VecDeque::new(),
+                calls: Multiplexer::default(),
                 queue_bytes: 0,
-                callers: HashMap::new(),
-                next_request: 1,
                 unanswered: 0,
                 progress: Instant::now(),
-                frame_waker: None,
             }),
             send_requested: Notify::new(),
             room: Notify::new(),
@@ -148,21 +127,15 @@ impl Link {
             return Box::pin(std::future::ready(Err(self.unreachable(&why))));
         }
         let (sender, receiver) = oneshot::channel();
-        let request = state.next_request;
-        state.next_request += 1;
-        state.callers.insert(request, sender);
+        let request = state.calls.push(|id| to_wire(id, route, message), sender);
         if state.unanswered == 0 {
             state.progress = Instant::now();
         }
         state.unanswered += 1;
         state.queue_bytes += len;
-        state.queue.push_back(Queued { request, route, message });
-        self.metrics.queued.set(count(state.queue.len()));
-        let frame_waker = state.frame_waker.take();
+        self.metrics.queued.set(count(state.calls.queued()));
+        let _wakeup = state.calls.wakeup();
         drop(state);
-        if let Some(frame_waker) = frame_waker {
-            frame_waker.wake();
-        }
         Box::pin(Caller { link: self.clone(), request, receiver, answered: false })
     }
 
@@ -174,12 +147,12 @@ impl Link {
             Phase::Up(_) => self.options.queue_messages_max,
         };
         let bytes_max = self.options.queue_bytes_max(self.class);
-        let (messages, bytes) = (state.queue.len(), state.queue_bytes);
+        let (messages, bytes) = (state.calls.queued(), state.queue_bytes);
         if messages >= messages_max || (messages > 0 && bytes + len > bytes_max) {
             return Err(format!("the queue is full: {messages} messages, {bytes} bytes"));
         }
-        if state.callers.len() >= self.options.callers_max {
-            return Err(format!("{} messages are unanswered, which is the limit", state.callers.len()));
+        if state.calls.callers() >= self.options.callers_max {
+            return Err(format!("{} messages are unanswered, which is the limit", state.calls.callers()));
         }
         Ok(())
     }
@@ -219,27 +192,23 @@ impl Link {
         if first && matches!(state.phase, Phase::Down(_)) {
             state.phase = Phase::First;
         }
-        state.session += 1;
-        state.session
+        state.calls.begin_session()
     }
 
     /// Marks the link as connected and starts to send the queued messages. Call this method when the handshake of
     /// `session` has succeeded.
     pub(super) fn up(&self, session: u64, protocol: u32) {
         let mut state = self.state();
-        if state.session != session || matches!(state.phase, Phase::Closed(_)) {
+        if state.calls.session() != session || matches!(state.phase, Phase::Closed(_)) {
             return;
         }
         state.phase = Phase::Up(protocol);
-        state.unanswered = state.queue.len();
+        state.unanswered = state.calls.queued();
         state.progress = Instant::now();
         self.metrics.connected.set(1);
         self.metrics.connects.inc();
-        let frame_waker = state.frame_waker.take();
+        let _wakeup = state.calls.wakeup();
         drop(state);
-        if let Some(frame_waker) = frame_waker {
-            frame_waker.wake();
-        }
     }
 
     pub(super) fn is_up(&self) -> bool {
@@ -262,43 +231,37 @@ impl Link {
             return;
         }
         state.phase = phase;
-        // Change the session number, so that the previous connection can't take any more messages from the queue.
-        state.session += 1;
         state.queue_bytes = 0;
         state.unanswered = 0;
-        let queue = std::mem::take(&mut state.queue);
-        let mut callers = std::mem::take(&mut state.callers);
-        let frame_waker = state.frame_waker.take();
+        self.metrics.unsent.inc_by(state.calls.queued() as u64);
+        let calls = state.calls.end();
+        let _wakeup = state.calls.wakeup();
         self.metrics.connected.set(0);
         self.metrics.queued.set(0);
         drop(state);
         self.room.notify_waiters();
-        self.metrics.unsent.inc_by(queue.len() as u64);
-        for queued in &queue {
-            if let Some(caller) = callers.remove(&queued.request) {
-                // Ignore a failed send, here and below: it means that the caller no longer waits.
-                let _ = caller.send(Err(self.unreachable(why)));
-            }
-        }
-        for (_, caller) in callers {
-            let why = format!("{} ({}): {why}", self.peer, name(self.class));
-            let _ = caller.send(Err(CarrierError::Broken(why)));
-        }
-        if let Some(frame_waker) = frame_waker {
-            frame_waker.wake();
+        for (_, sent, caller) in calls {
+            let error = match sent {
+                Happened::No => self.unreachable(why),
+                Happened::Unknown => {
+                    CarrierError::Broken(format!("{} ({}): {why}", self.peer, name(self.class)))
+                }
+            };
+            // Ignore a failed send, here and below: it means that the caller no longer waits.
+            let _ = caller.send(Err(error));
         }
     }
 
     /// Passes responses to the callers that wait for them. Other responses are dropped.
     pub(super) fn complete(&self, session: u64, messages: Vec<v1::Message>) {
         let mut state = self.state();
-        if state.session != session {
+        if state.calls.session() != session {
             return;
         }
         state.unanswered = state.unanswered.saturating_sub(messages.len());
         state.progress = Instant::now();
         let callers: Vec<_> =
-            messages.into_iter().filter_map(|m| Some((state.callers.remove(&m.request)?, m))).collect();
+            messages.into_iter().filter_map(|m| Some((state.calls.remove(m.request)?, m))).collect();
         drop(state);
         for (caller, message) in callers {
             let answer = match message.refusal.is_empty() {
@@ -332,30 +295,27 @@ impl Link {
     /// Returns the next frame to send in `session`, or `None` if the session has ended.
     fn poll_frame(&self, session: u64, cx: &mut Context<'_>) -> Poll<Option<v1::Frame>> {
         let mut state = self.state();
-        if state.session != session {
+        if state.calls.session() != session {
             return Poll::Ready(None);
         }
-        if !matches!(state.phase, Phase::Up(_)) || state.queue.is_empty() {
-            match &mut state.frame_waker {
-                Some(frame_waker) => frame_waker.clone_from(cx.waker()),
-                none => *none = Some(cx.waker().clone()),
-            }
+        if !matches!(state.phase, Phase::Up(_)) || state.calls.queued() == 0 {
+            state.calls.park(cx);
             return Poll::Pending;
         }
-        let mut messages = Vec::with_capacity(state.queue.len().min(PEER_FRAME_MESSAGES_MAX));
+        let mut messages = Vec::with_capacity(state.calls.queued().min(PEER_FRAME_MESSAGES_MAX));
         let mut bytes = 0;
         let was_crowded = self.is_crowded(&state);
         // A message that does not fit starts the next frame, because both nodes need a buffer for the whole frame.
         while messages.len() < PEER_FRAME_MESSAGES_MAX
-            && let Some(Queued { request, route, message }) =
-                state.queue.pop_front_if(|next| bytes == 0 || bytes + next.message.len() <= PEER_FRAME_BYTES)
+            && let Some(message) =
+                state.calls.pop_if(|next| bytes == 0 || bytes + next.body.len() <= PEER_FRAME_BYTES)
         {
-            bytes += message.len();
-            messages.push(to_wire(request, route, message));
+            bytes += message.body.len();
+            messages.push(message);
         }
         state.queue_bytes -= bytes;
         let has_room_again = was_crowded && !self.is_crowded(&state);
-        self.metrics.queued.set(count(state.queue.len()));
+        self.metrics.queued.set(count(state.calls.queued()));
         drop(state);
         if has_room_again {
             self.room.notify_waiters();
@@ -366,15 +326,11 @@ impl Link {
         Poll::Ready(Some(v1::Frame { messages, ..v1::Frame::default() }))
     }
 
-    fn forget(&self, request: u64) {
-        self.state().callers.remove(&request);
-    }
-
     /// Returns the number of queued messages and the number of waiting callers.
     #[cfg(test)]
     pub(super) fn waiting(&self) -> (usize, usize) {
         let state = self.state();
-        (state.queue.len(), state.callers.len())
+        (state.calls.queued(), state.calls.callers())
     }
 }
 
@@ -440,7 +396,7 @@ impl Future for Caller {
 impl Drop for Caller {
     fn drop(&mut self) {
         if !self.answered {
-            self.link.forget(self.request);
+            self.link.state().calls.remove(self.request);
         }
     }
 }

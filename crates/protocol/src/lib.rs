@@ -9,6 +9,7 @@ pub mod error;
 mod etag;
 pub mod keys;
 pub mod limits;
+pub mod multiplexer;
 pub mod partitioning;
 pub mod proto;
 pub mod txn;

@@ -9,10 +9,9 @@
 //! If a pipeline ends, calls that are still in the queue were definitely not sent. The others may have been executed.
 //! If the server reports the last request that it has read, the client knows that later ones were not executed.
 
-use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -24,6 +23,7 @@ use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
 use crate::error::{Error, Happened, Reason, Result};
 use crate::limits::PIPELINE_CALLS_MAX;
+use crate::multiplexer::Multiplexer;
 use crate::proto::v1;
 use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome;
@@ -131,19 +131,11 @@ struct Shared<S: Service>(Mutex<State<S>>);
 #[derive(Debug, Default)]
 struct State<S: Service> {
     phase: Phase,
-    /// The number of the current stream. Earlier streams take no more requests from the queue.
-    session: u64,
     /// The number of calls before the first stream was opened.
-    calls: u32,
-    last_id: u64,
-    /// The requests that have not been passed to the HTTP/2 connection yet, with their ids.
-    queue: VecDeque<(u64, S::Request)>,
-    /// The calls without a response, by request id.
-    in_flight: HashMap<u64, CallInFlight<S>>,
+    early_calls: u32,
+    calls: Multiplexer<S::Request, CallInFlight<S>>,
     /// The total size of the calls in flight.
     bytes: usize,
-    /// Wakes the stream when there are new requests.
-    waker: Option<Waker>,
     /// Whether the pipeline was dropped, so that there will be no new calls.
     closed: bool,
 }
@@ -162,8 +154,6 @@ enum Phase {
 struct CallInFlight<S: Service> {
     result: oneshot::Sender<CallResult<S>>,
     bytes: usize,
-    /// Whether the request has been passed to the HTTP/2 connection, and may therefore have been sent.
-    sent: Happened,
 }
 
 impl<S: Service> Shared<S> {
@@ -174,13 +164,10 @@ impl<S: Service> Shared<S> {
     /// Removes a call. If the pipeline is closed and this was the last call, the stream ends.
     fn remove(&self, id: u64) -> Option<CallInFlight<S>> {
         let mut state = self.lock();
-        let call = state.in_flight.remove(&id)?;
+        let call = state.calls.remove(id)?;
         state.bytes -= call.bytes;
-        let waker = if state.closed && state.in_flight.is_empty() { state.waker.take() } else { None };
+        let _wakeup = (state.closed && state.calls.callers() == 0).then(|| state.calls.wakeup());
         drop(state);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
         Some(call)
     }
 }
@@ -207,16 +194,18 @@ impl<S: Service> Pipeline<S> {
         let mut state = self.shared.lock();
         match state.phase {
             Phase::Open => {}
-            Phase::None if state.calls < CALLS_BEFORE_PIPELINE => {
-                state.calls += 1;
+            Phase::None if state.early_calls < CALLS_BEFORE_PIPELINE => {
+                state.early_calls += 1;
                 return None;
             }
             Phase::Unusable(until) if Instant::now() < until => return None,
             Phase::None | Phase::Unusable(_) => {
                 state.phase = Phase::Opening;
-                state.session += 1;
-                let session =
-                    Session { shared: self.shared.clone(), number: state.session, has_ended: false };
+                let session = Session {
+                    shared: self.shared.clone(),
+                    number: state.calls.begin_session(),
+                    has_ended: false,
+                };
                 drop(state);
                 let (channel, metadata) = channel();
                 tokio::spawn(run(session, channel, metadata));
@@ -225,23 +214,18 @@ impl<S: Service> Pipeline<S> {
             Phase::Opening => return None,
         }
         if bytes > CALL_BYTES_MAX
-            || state.in_flight.len() >= self.calls_max
+            || state.calls.callers() >= self.calls_max
             || state.bytes + bytes > BYTES_MAX
         {
             return None;
         }
-        state.last_id += 1;
-        let id = state.last_id;
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-        state.queue.push_back((id, S::request(id, timeout_ms, call())));
         let (sender, result) = oneshot::channel();
-        state.in_flight.insert(id, CallInFlight { result: sender, bytes, sent: Happened::No });
+        let id =
+            state.calls.push(|id| S::request(id, timeout_ms, call()), CallInFlight { result: sender, bytes });
         state.bytes += bytes;
-        let waker = state.waker.take();
+        let _wakeup = state.calls.wakeup();
         drop(state);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
         Some(PendingCall { shared: self.shared.clone(), id, result, is_complete: false })
     }
 }
@@ -253,7 +237,7 @@ impl<S: Service> Pipeline<S> {
     }
 
     pub fn calls_in_flight(&self) -> usize {
-        self.shared.lock().in_flight.len()
+        self.shared.lock().calls.callers()
     }
 }
 
@@ -261,9 +245,8 @@ impl<S: Service> Drop for Pipeline<S> {
     fn drop(&mut self) {
         let mut state = self.shared.lock();
         state.closed = true;
-        if let Some(waker) = state.waker.take() {
-            waker.wake();
-        }
+        let _wakeup = state.calls.wakeup();
+        drop(state);
     }
 }
 
@@ -320,16 +303,8 @@ impl<S: Service> PendingCall<S> {
 
     /// Cancels the call if it has not been sent yet. Returns whether the call was cancelled.
     pub fn withdraw(&mut self) -> bool {
-        let mut state = self.shared.lock();
-        if state.in_flight.get(&self.id).is_none_or(|call| call.sent != Happened::No) {
-            return false;
-        }
-        // The queue is sorted by id.
-        if let Ok(at) = state.queue.binary_search_by_key(&self.id, |(id, _)| *id) {
-            state.queue.remove(at);
-        }
-        drop(state);
-        self.shared.remove(self.id).is_some()
+        let is_withdrawn = self.shared.lock().calls.withdraw(self.id);
+        is_withdrawn && self.shared.remove(self.id).is_some()
     }
 }
 
@@ -367,19 +342,14 @@ impl<S: Service> Stream for Requests<S> {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut state = self.0.lock();
-        if state.session != self.1 {
+        if state.calls.session() != self.1 {
             return Poll::Ready(None);
         }
-        if let Some((id, request)) = state.queue.pop_front() {
-            if let Some(call) = state.in_flight.get_mut(&id) {
-                call.sent = Happened::Unknown;
-            }
-            return Poll::Ready(Some(request));
+        let next = state.calls.pop_if(|_| true);
+        if next.is_some() || (state.closed && state.calls.callers() == 0) {
+            return Poll::Ready(next);
         }
-        if state.closed && state.in_flight.is_empty() {
-            return Poll::Ready(None);
-        }
-        state.waker = Some(cx.waker().clone());
+        state.calls.park(cx);
         Poll::Pending
     }
 }
@@ -463,17 +433,12 @@ impl<S: Service> Session<S> {
         self.has_ended = true;
         let mut state = self.shared.lock();
         state.phase = Phase::Unusable(Instant::now() + pause);
-        // Changing the session number also ends the stream of requests.
-        state.session += 1;
-        state.queue.clear();
         state.bytes = 0;
-        let calls = std::mem::take(&mut state.in_flight);
-        let waker = state.waker.take();
+        let calls = state.calls.end();
+        // This also ends the stream of requests.
+        let _wakeup = state.calls.wakeup();
         drop(state);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-        for (id, CallInFlight { result, sent, .. }) in calls {
+        for (id, sent, CallInFlight { result, .. }) in calls {
             let unread = read.filter(|(up_to, _)| id > *up_to);
             let sent = if unread.is_some() { Happened::No } else { sent };
             let is_unread = unread.is_some_and(|(_, is_planned)| is_planned);

@@ -23,7 +23,8 @@ impl Wake for WakeFlag {
 fn a_dropped_pipeline_ends_after_the_last_response() {
     let pipeline = Pipeline::default();
     let shared = pipeline.shared.clone();
-    (shared.lock().phase, shared.lock().session) = (Phase::Open, 1);
+    shared.lock().phase = Phase::Open;
+    shared.lock().calls.begin_session();
     let call = pipeline
         .start(|| Call::Get(v1::GetRequest::default()), 1, Duration::from_secs(1), || unreachable!())
         .unwrap();
