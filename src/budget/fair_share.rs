@@ -1,7 +1,7 @@
 //! Divides a port's resources fairly among users, and among the connections of each user.
 //!
 //! With only a global limit, one client could take all resources and keep them. Therefore, each holder may only have a
-//! fraction of what the others leave free ("dynamic thresholds", Choudhury and Hahne, 1998):
+//! fraction of what the others leave free ([`crate::fair_limit`]):
 //!
 //! - A user may hold three quarters of what the other users leave, and `anonymous` one quarter.
 //! - A connection may hold a quarter of what is free, and at most as much as its user may still reserve.
@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use super::{UserHash, refusal_log};
 use crate::error::{Error, Reason, Result};
+use crate::fair_limit::Fraction;
 use crate::limits::{STREAM_BYTES_MAX, USERS_MAX};
 use crate::meta::ANONYMOUS;
 use crate::problem::{Problem, kinds};
@@ -184,8 +185,8 @@ impl Pools {
         // A quarter is reserved for other nodes and the administrators of this machine. Otherwise, an administrator could
         // not revoke the tokens of users that use up everything. Their connections are not counted.
         let max = if resource == Resource::Connections { max } else { max - max / 4 };
-        let quarters = if user.name == ANONYMOUS { 1 } else { 3 };
-        (max, (max.saturating_sub(others) * quarters).div_ceil(4))
+        let fraction = if user.name == ANONYMOUS { Fraction::Quarter } else { Fraction::ThreeQuarters };
+        (max, fraction.of_rest(max, others))
     }
 
     /// Returns a problem for each user that has almost used up a share. If a whole pool is almost used up, names the

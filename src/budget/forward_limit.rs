@@ -2,15 +2,16 @@
 //!
 //! If a partition can't commit writes, the calls for it wait until their deadlines. Without a limit, they would soon
 //! take up the whole connection to the node that leads it, and the calls for its healthy partitions would have to wait.
-//! A partition's in-flight calls are therefore limited to the number of slots that remain free for other partitions.
+//! A partition's in-flight calls are therefore limited to half of the slots that the other partitions leave.
 //! Further calls are rejected immediately. A few calls of each user are exempt, so that none can lock the others out.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::UserHash;
 use crate::error::{Error, Reason, Result};
+use crate::fair_limit::{Fraction, Holdings};
 use crate::limits::{FORWARDED_CALLS_MAX, FORWARDED_STREAMS_MAX};
 use crate::types::{GroupId, NodeId, PartitionId};
 
@@ -51,9 +52,8 @@ pub struct ForwardLimit(Mutex<HashMap<(NodeId, Lane), InFlight>>);
 
 #[derive(Debug, Default)]
 struct InFlight {
-    total: usize,
-    by_partition: BTreeMap<PartitionId, usize>,
-    by_user: BTreeMap<(PartitionId, UserHash), usize>,
+    by_partition: Holdings<PartitionId>,
+    by_user: Holdings<(PartitionId, UserHash)>,
 }
 
 /// A forwarded call. It counts as in flight until this value is dropped.
@@ -73,42 +73,28 @@ impl ForwardLimit {
     pub fn reserve(&self, node: NodeId, lane: Lane, group: GroupId, user: UserHash) -> Result<Forward<'_>> {
         let partition = group.partition().unwrap_or_default();
         let to = (node, lane);
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         let calls = all.entry(to).or_default();
-        let own = calls.by_partition.get(&partition).copied().unwrap_or_default();
-        let limit = lane.calls_max().saturating_sub(calls.total).max(CALLS_MIN);
-        if own >= limit && calls.by_user.get(&(partition, user)).is_some_and(|count| *count >= USER_CALLS_MIN)
-        {
+        let own = calls.by_partition.of(&partition);
+        let limit = Fraction::Half.of_rest(lane.calls_max(), calls.by_partition.total() - own).max(CALLS_MIN);
+        if own >= limit && calls.by_user.of(&(partition, user)) >= USER_CALLS_MIN {
             let message = format!(
                 "{own} calls to partition {partition} are waiting for its leader; the limit is currently {limit}"
             );
             return Err(Error::new(Reason::Overloaded, message));
         }
-        calls.total += 1;
-        *calls.by_user.entry((partition, user)).or_default() += 1;
-        *calls.by_partition.entry(partition).or_default() += 1;
+        calls.by_partition.add(partition, 1);
+        calls.by_user.add((partition, user), 1);
         Ok(Forward { limit: self, to, partition, user })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<(NodeId, Lane), InFlight>> {
-        self.0.lock()
     }
 }
 
 impl Drop for Forward<'_> {
     fn drop(&mut self) {
-        let mut all = self.limit.lock();
+        let mut all = self.limit.0.lock();
         let Some(calls) = all.get_mut(&self.to) else { return };
-        calls.total -= 1;
-        decrement(&mut calls.by_partition, &self.partition);
-        decrement(&mut calls.by_user, &(self.partition, self.user));
-    }
-}
-
-fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
-    match counts.get_mut(key) {
-        Some(count) if *count > 1 => *count -= 1,
-        _ => drop(counts.remove(key)),
+        calls.by_partition.remove(&self.partition, 1);
+        calls.by_user.remove(&(self.partition, self.user), 1);
     }
 }
 
@@ -136,6 +122,6 @@ mod tests {
         assert_eq!(Vec::from_iter(std::iter::from_fn(of_other_user)).len(), USER_CALLS_MIN);
         drop((stuck, other));
         assert_eq!(fill(2, Lane::SingleKey, 3).len(), FORWARDED_CALLS_MAX / 2);
-        assert!(limit.lock().values().all(|calls| calls.total == 0 && calls.by_partition.is_empty()));
+        assert!(limit.0.lock().values().all(|calls| calls.by_partition.total() + calls.by_user.total() == 0));
     }
 }

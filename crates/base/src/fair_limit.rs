@@ -1,18 +1,70 @@
-//! Shares one limit among users, by the rule of the server's pools: a user may hold three quarters of what the others leave.
+//! Shares a limit among users, by one rule: each may hold a [`Fraction`] of what the others leave. So there is always room for
+//! the next one ("dynamic thresholds", Choudhury and Hahne, 1998).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// The hash of a user's name, or `None` for the node itself. The node has a second limit of the same size, so that no user
-/// can delay its work.
+#[derive(Debug, Clone, Copy)]
+pub enum Fraction {
+    Quarter = 1,
+    Half = 2,
+    ThreeQuarters = 3,
+}
+
+impl Fraction {
+    /// Returns how much of `max` one user may hold, if the others hold `others`.
+    pub fn of_rest(self, max: usize, others: usize) -> usize {
+        (max.saturating_sub(others) * self as usize).div_ceil(4)
+    }
+}
+
+/// How much of something each holder has.
+#[derive(Debug, Default)]
+pub struct Holdings<K> {
+    total: usize,
+    by_holder: BTreeMap<K, usize>,
+}
+
+impl<K: Ord> Holdings<K> {
+    pub fn total(&self) -> usize {
+        self.total
+    }
+
+    pub fn of(&self, holder: &K) -> usize {
+        self.by_holder.get(holder).copied().unwrap_or(0)
+    }
+
+    /// Returns how much more of `max` a holder may take.
+    pub fn room(&self, holder: &K, fraction: Fraction, max: usize) -> usize {
+        let own = self.of(holder);
+        fraction.of_rest(max, self.total - own).saturating_sub(own)
+    }
+
+    pub fn add(&mut self, holder: K, amount: usize) {
+        self.total += amount;
+        *self.by_holder.entry(holder).or_default() += amount;
+    }
+
+    pub fn remove(&mut self, holder: &K, amount: usize) {
+        self.total -= amount;
+        match self.by_holder.get_mut(holder) {
+            Some(own) if *own > amount => *own -= amount,
+            _ => drop(self.by_holder.remove(holder)),
+        }
+    }
+}
+
+/// The hash of a user's name, or `None` for the node itself.
 pub type Holder = Option<u64>;
 
+/// A limit with reservations, of which a user may hold three quarters of the rest.
 #[derive(Debug)]
 pub struct FairLimit {
     max: usize,
-    held: Mutex<BTreeMap<Holder, usize>>,
+    /// Those of users, and those of the node. It has a second limit of the same size, so that no user can delay its work.
+    held: Mutex<[Holdings<Holder>; 2]>,
 }
 
 /// A part of a limit. Dropping it returns that part.
@@ -30,30 +82,22 @@ impl FairLimit {
 
     /// Returns `None` if the holder's share has no room for `amount`.
     pub fn reserve(self: &Arc<Self>, holder: Holder, amount: usize) -> Option<Reservation> {
-        let mut held = self.held.lock();
-        let rivals =
-            held.iter().filter(|(other, _)| **other != holder && other.is_some() == holder.is_some());
-        let left = self.max - rivals.map(|(_, amount)| amount).sum::<usize>();
-        let own = amount + held.get(&holder).unwrap_or(&0);
-        if own > left - left / 4 {
+        let held = &mut self.held.lock()[usize::from(holder.is_none())];
+        if amount > held.room(&holder, Fraction::ThreeQuarters, self.max) {
             return None;
         }
-        held.insert(holder, own);
+        held.add(holder, amount);
         Some(Reservation { limit: self.clone(), holder, amount })
     }
 
     pub fn is_unused(&self) -> bool {
-        self.held.lock().is_empty()
+        self.held.lock().iter().all(|held| held.total() == 0)
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut held = self.limit.held.lock();
-        match held.get_mut(&self.holder) {
-            Some(own) if *own > self.amount => *own -= self.amount,
-            _ => drop(held.remove(&self.holder)),
-        }
+        self.limit.held.lock()[usize::from(self.holder.is_none())].remove(&self.holder, self.amount);
     }
 }
 

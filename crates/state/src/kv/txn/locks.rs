@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rushkv_base::fair_limit::{Fraction, Holdings};
 use rushkv_base::types::PartitionId;
 use rushkv_protocol::error::{Error, LOCKED, Reason, Refusal, Result};
 use rushkv_raft::{Keyspace, KeyspaceView, Needs};
@@ -14,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::entries::locks_after;
-use super::scheduler::{Shares, give_up_at};
+use super::scheduler::give_up_at;
 use super::snapshot::{Scope, Writer};
 use super::{AttemptId, Lock};
 use crate::kv::read::has_expiring_records;
@@ -106,7 +107,7 @@ struct Table {
     by_index: BTreeMap<u64, Held>,
     /// Pairs of a tag and a log index.
     by_tag: BTreeSet<(u64, u64)>,
-    shares: Shares,
+    shares: Holdings<u64>,
 }
 
 #[derive(Debug)]
@@ -137,7 +138,7 @@ impl Table {
 
     fn remove(&mut self, index: u64) {
         let Some(Held { lock, bytes, .. }) = self.by_index.remove(&index) else { return };
-        self.shares.remove(lock.user, bytes);
+        self.shares.remove(&lock.user, bytes);
         for tag in lock.tags.into_keys() {
             self.by_tag.remove(&(tag, index));
         }
@@ -250,7 +251,7 @@ impl Locks {
 
     /// Returns whether the user may add an intent.
     pub(super) fn has_room(&self, user: u64) -> bool {
-        self.table.lock().shares.has_room(user, INTENT_BYTES_MAX)
+        self.table.lock().shares.room(&user, Fraction::Half, INTENT_BYTES_MAX) > 0
     }
 
     /// Returns the intents that are at least this old, by their homes: the log index and the attempt of each.

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rushkv_base::fair_limit::Holder;
+use rushkv_base::fair_limit::{Fraction, Holder, Holdings};
 use rushkv_raft::{Admission, Demand, Footprint, Needs, ProposeError, Queued};
 use tokio::time::Instant;
 
@@ -96,7 +96,7 @@ struct Round {
     written: Tags,
     /// The tags of the proposals that wait.
     wanted: Tags,
-    waiting: Shares,
+    waiting: Holdings<u64>,
     /// The users that have a proposal at the front in the next round.
     passed_over: BTreeSet<Holder>,
 }
@@ -126,7 +126,7 @@ impl Round {
             return Admission::Refuse(ProposeError::Locked(why));
         }
         let user = demand.user.unwrap_or(0);
-        if !self.waiting.has_room(user, WAITING_BYTES_MAX) {
+        if self.waiting.room(&user, Fraction::Half, WAITING_BYTES_MAX) == 0 {
             return Admission::Refuse(ProposeError::Overloaded);
         }
         self.waiting.add(user, command.len().max(WAITING_BYTES_MIN));
@@ -202,34 +202,6 @@ impl Tags {
                 self.is_everything || !self.shared.is_empty() || !self.exclusive.is_empty()
             }
             Needs::Nothing | Needs::Release => false,
-        }
-    }
-}
-
-/// How many bytes of something each user has.
-#[derive(Debug, Default)]
-pub(super) struct Shares {
-    total: usize,
-    by_user: BTreeMap<u64, usize>,
-}
-
-impl Shares {
-    /// A user gets more only while it has less than what is left for the others.
-    pub fn has_room(&self, user: u64, capacity: usize) -> bool {
-        self.by_user.get(&user).copied().unwrap_or(0) < capacity.saturating_sub(self.total)
-    }
-
-    pub fn add(&mut self, user: u64, bytes: usize) {
-        self.total += bytes;
-        *self.by_user.entry(user).or_default() += bytes;
-    }
-
-    pub fn remove(&mut self, user: u64, bytes: usize) {
-        self.total -= bytes;
-        let own = self.by_user.entry(user).or_default();
-        *own -= bytes;
-        if *own == 0 {
-            self.by_user.remove(&user);
         }
     }
 }
