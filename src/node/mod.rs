@@ -37,7 +37,6 @@ use crate::peer::grpc::GrpcNetwork;
 use crate::proto::v1::Fence;
 use crate::replicas::{Foundation, Local, Replicas};
 use crate::router::Router;
-use crate::router::serve::PeerService;
 use crate::storage::DataDir;
 use crate::supervisor::Supervisor;
 use crate::tls::Tls;
@@ -54,7 +53,6 @@ pub struct Node {
     pub supervisor: Arc<Supervisor>,
     pub replicas: Arc<Replicas>,
     pub router: Arc<Router>,
-    pub peer_service: PeerService,
     pub reconciler: Arc<Reconciler>,
     pub membership: Arc<Membership>,
     pub status: Arc<ClusterStatus>,
@@ -167,7 +165,6 @@ impl Node {
         let node = Arc::new(Node {
             backups: Backups::new(&local, router.clone()),
             top: Top::new(&local, router.peers.clone(), metrics).map_err(register)?.into(),
-            peer_service: PeerService::new(router.clone()),
             view: local.view,
             supervisor: local.supervisor,
             replicas: local.replicas,

@@ -46,17 +46,7 @@ macro_rules! responses {
         }
     )*};
 }
-
-responses! {
-    encode, |bytes: Bytes| decode("response", &bytes);
-    (), bool, u128, Bytes, kv::Outcome, ScanPage, Answer, FeedResponse, kv::feed::Read, Confirmed, UsageReport
-}
-
-// These consist of messages of the public API, and keep their encoding.
-responses! {
-    Message::encode_to_vec, Message::decode;
-    v1::TxnResponse, v1::PartitionState, v1::DescribeResponse, v1::Comparison, v1::TopResponse
-}
+pub(super) use responses;
 
 impl Response for Vec<PinnedRecord> {
     fn into_wire(self) -> Result<Bytes> {
@@ -73,14 +63,14 @@ impl Response for Vec<PinnedRecord> {
 }
 
 /// The result for each key of a read. Between nodes, one error fails them all.
-pub type Found = Vec<Result<Option<Record>>>;
+pub type KeyResults = Vec<Result<Option<Record>>>;
 
-impl Response for Found {
+impl Response for KeyResults {
     fn into_wire(self) -> Result<Bytes> {
         Ok(encode(&self.into_iter().collect::<Result<Vec<_>>>()?))
     }
 
-    fn from_wire(bytes: Bytes) -> Option<Found> {
+    fn from_wire(bytes: Bytes) -> Option<KeyResults> {
         Some(decode::<Vec<_>>("response", &bytes).ok()?.into_iter().map(Ok).collect())
     }
 

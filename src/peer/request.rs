@@ -8,12 +8,14 @@ use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
+use prost::Message;
 use rushkv_protocol::txn::Op;
 
-use super::reply::{Found, Response};
+use super::reply::{KeyResults, Response, responses};
 use crate::budget::allowance::Allowance;
 use crate::budget::forward_limit::Lane;
 use crate::budget::{UserHash, work};
+use crate::codec::{decode, encode};
 use crate::error::Result;
 use crate::kv;
 use crate::kv::txn::snapshot::Reading;
@@ -117,7 +119,7 @@ requests! {
         #[borsh(deserialize_with = "bounded_list::<BATCH_OPERATIONS_MAX, _>")]
         keys: Vec<Bytes>,
         consistency: Consistency
-    } -> Found {
+    } -> KeyResults {
         let (lane, records) = match keys.len() {
             1 => (Lane::SingleKey, Records::Allowance(work::Kind::Get)),
             _ => (Lane::Batch, Records::Page),
@@ -206,6 +208,17 @@ requests! {
 
     /// Describes the calls that the node has received.
     Top {} -> v1::TopResponse { always_served(FIRST_VERSION) }
+}
+
+responses! {
+    encode, |bytes: Bytes| decode("response", &bytes);
+    (), bool, u128, Bytes, kv::Outcome, ScanPage, steps::Answer, FeedResponse, kv::feed::Read, Confirmed, UsageReport
+}
+
+// These consist of messages of the public API, and keep their encoding.
+responses! {
+    Message::encode_to_vec, Message::decode;
+    v1::TxnResponse, v1::PartitionState, v1::DescribeResponse, v1::Comparison, v1::TopResponse
 }
 
 impl From<NodeRequest> for PeerRequest {

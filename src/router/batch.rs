@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use super::Router;
-use super::leaders::Reached;
+use super::leaders::Delivery;
 use super::retry::{Retry, Rule};
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
@@ -33,7 +33,7 @@ impl<T: Clone> BatchResults<T> {
     }
 
     /// Adds the results of the keys at `positions`.
-    fn add(&mut self, positions: Vec<usize>, Reached { result: results, node }: Reached<Vec<Result<T>>>) {
+    fn add(&mut self, positions: Vec<usize>, Delivery { result: results, node }: Delivery<Vec<Result<T>>>) {
         if positions.first() == Some(&0) {
             self.first_node = node;
         }
@@ -67,7 +67,7 @@ impl Router {
         partition: PartitionId,
         positions: Vec<usize>,
         call: &Call,
-    ) -> Reached<Vec<Result<Outcome>>> {
+    ) -> Delivery<Vec<Result<Outcome>>> {
         // All operations on the partition are one request. Any of their known revisions can be used, and the newest
         // is the most likely to be accepted. But a client relies on a write with revision 0 having no effect.
         let attempts = positions.iter().filter_map(|position| batch.attempts.get(*position));
@@ -76,9 +76,9 @@ impl Router {
         let ops = positions.iter().map(|position| batch.ops[*position].clone()).collect();
         let command = kv::encode_command(&kv::Command::Writes(ops));
         let request = peer::Propose { group: partition.group(), command, attempt };
-        let Reached { result, node } = self.leaders.call(&*self.replicas, request, call).await;
+        let Delivery { result, node } = self.leaders.call(&*self.replicas, request, call).await;
         let keys = positions.iter().map(|position| &batch.ops[*position].key);
-        Reached { result: result.and_then(|answer| self.replicas.outcomes(partition, keys, &answer)), node }
+        Delivery { result: result.and_then(|answer| self.replicas.outcomes(partition, keys, &answer)), node }
     }
 
     /// Reads many keys and returns one result per key, in order. Each partition is read from one consistent view. Stops
@@ -99,7 +99,7 @@ impl Router {
                 match consistency {
                     Consistency::Linearizable => self.leaders.call(&*self.replicas, request, call).await,
                     Consistency::Stale => {
-                        Reached { result: self.leaders.call_replicas(request, call).await, node: None }
+                        Delivery { result: self.leaders.call_replicas(request, call).await, node: None }
                     }
                 }
             }
@@ -111,7 +111,7 @@ impl Router {
 
     /// Calls `run` concurrently for each partition, with the positions of its keys. Repeats that for the keys that their
     /// partitions no longer hold. An error means that nothing has run.
-    async fn run_batch<T: Clone, F: Future<Output = Reached<Vec<Result<T>>>>>(
+    async fn run_batch<T: Clone, F: Future<Output = Delivery<Vec<Result<T>>>>>(
         &self,
         keys: &[Bytes],
         needed_version: u32,

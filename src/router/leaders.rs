@@ -44,7 +44,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The result of a call, and the node that its last attempt went to.
 #[derive(Debug)]
-pub(crate) struct Reached<T> {
+pub(crate) struct Delivery<T> {
     pub result: Result<T>,
     pub node: Option<NodeId>,
 }
@@ -69,7 +69,7 @@ impl Leaders {
         here: &impl Handler<R>,
         request: R,
         call: &Call,
-    ) -> Reached<R::Response> {
+    ) -> Delivery<R::Response> {
         let rule = |properties: Properties| match properties.lane {
             Lane::Step | Lane::LongStep => Rule::Step,
             Lane::SingleKey | Lane::Batch => Rule::Group(properties.kind),
@@ -86,7 +86,7 @@ impl Leaders {
         call: &Call,
     ) -> Routed<R::Response> {
         let request = || Ok(request(self.view.locate(key)?.1));
-        let Reached { result, node } =
+        let Delivery { result, node } =
             self.reach(here, request, |properties| Rule::Key(properties.kind), call).await;
         Routed { leader: self.leader_hint(key, &result, node), result }
     }
@@ -102,23 +102,23 @@ impl Leaders {
         request: impl Fn() -> Result<R>,
         rule: impl FnOnce(Properties) -> Rule,
         call: &Call,
-    ) -> Reached<R::Response> {
+    ) -> Delivery<R::Response> {
         let mut node = None;
         let result = async {
             let mut next = request()?;
             let mut retry = Retry::new(rule(next.properties()));
             self.peers.check_rights(retry.kind(), call)?;
             loop {
-                let reached = self.attempt(here, next, call).await;
-                node = reached.node;
-                match reached.result {
+                let delivery = self.attempt(here, next, call).await;
+                node = delivery.node;
+                match delivery.result {
                     Err(error) => self.pause(&mut retry, error, call).await?,
                     done => return done,
                 }
                 next = request()?;
             }
         };
-        Reached { result: result.await, node }
+        Delivery { result: result.await, node }
     }
 
     /// Repeats work that chooses its nodes by itself.
@@ -156,14 +156,14 @@ impl Leaders {
         here: &impl Handler<R>,
         request: R,
         call: &Call,
-    ) -> Reached<R::Response> {
+    ) -> Delivery<R::Response> {
         let group = request.properties().group;
         match self.leader_of(group) {
-            Ok(node) => Reached {
+            Ok(node) => Delivery {
                 result: self.attempt_at(here, node, &[group], request, call).await,
                 node: Some(node),
             },
-            Err(error) => Reached { result: Err(error), node: None },
+            Err(error) => Delivery { result: Err(error), node: None },
         }
     }
 

@@ -6,6 +6,7 @@ pub mod cluster_version;
 mod copy;
 mod cut;
 pub mod feed;
+mod leader_lookup;
 mod leaders;
 mod metadata;
 pub mod metrics;
@@ -18,7 +19,6 @@ mod stale_read;
 pub(crate) mod tests;
 pub(crate) mod txn;
 pub mod watcher;
-mod whereabouts;
 
 use std::sync::Arc;
 

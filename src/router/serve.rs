@@ -1,4 +1,4 @@
-//! Has the [`Handler`] of each [`PeerRequest`]. The requests of other nodes first pass the checks of [`PeerService::serve`], over
+//! Has the [`Handler`] of each [`PeerRequest`]. The requests of other nodes first pass the checks of [`Router::serve`], over
 //! gRPC and in the simulation.
 
 #[cfg(test)]
@@ -37,16 +37,7 @@ pub trait NodeHandler: Sync {
     fn handle<'a>(&'a self, request: NodeRequest, call: &'a Call) -> BoxFuture<'a, Result<Bytes>>;
 }
 
-#[derive(Debug, Clone)]
-pub struct PeerService {
-    router: Arc<Router>,
-}
-
-impl PeerService {
-    pub fn new(router: Arc<Router>) -> PeerService {
-        PeerService { router }
-    }
-
+impl Router {
     /// Checks the cluster, the user, the deadline and the allowance of an encoded request, and runs it within the share of
     /// its user. Returns the encoded response, and its memory, which the caller keeps until it has been sent.
     pub async fn serve(
@@ -58,7 +49,7 @@ impl PeerService {
         node: &dyn NodeHandler,
     ) -> Result<(Bytes, Grant)> {
         let served = self.check_and_run(message, connection, deadlines, waits, node).await;
-        served.map_err(|error| for_version(error, self.router.view.cluster_version()))
+        served.map_err(|error| for_version(error, self.view.cluster_version()))
     }
 
     async fn check_and_run(
@@ -69,15 +60,15 @@ impl PeerService {
         waits: Arc<Waits>,
         node: &dyn NodeHandler,
     ) -> Result<(Bytes, Grant)> {
-        let Router { view, peers, .. } = &*self.router;
+        let Router { view, peers, .. } = self;
         let (header, request): (Header, PeerRequest) =
             decode("request", &message).or_else(|error| invalid(error.to_string()))?;
         let Properties { kind, records, shutdown, is_counted, .. } = request.properties();
         view.check_cluster_id(&header.cluster_id)?;
         request.check()?;
         let _running = match shutdown {
-            Shutdown::Waits => Some(self.router.leaders.enter()?),
-            Shutdown::Refuses => self.router.leaders.enter().map(|_| None)?,
+            Shutdown::Waits => Some(self.leaders.enter()?),
+            Shutdown::Refuses => self.leaders.enter().map(|_| None)?,
             Shutdown::Serves => None,
         };
 
@@ -108,7 +99,7 @@ impl PeerService {
         let response = handled.await;
         drop(collecting);
         if is_counted && let Err(error) = &response {
-            self.router.leaders.metrics.count_refusal(error);
+            self.leaders.metrics.count_refusal(error);
         }
         if kind == Kind::Read {
             // Check this last, because a token may have been revoked while the read was waiting.
@@ -130,13 +121,13 @@ impl PeerService {
         call: &'a Call,
         node: &'a dyn NodeHandler,
     ) -> BoxFuture<'a, Result<Bytes>> {
-        let replicas = &*self.router.replicas;
+        let replicas = &*self.replicas;
         match request {
             PeerRequest::Write(request) => boxed(replicas, request, call),
             PeerRequest::Propose(request) => boxed(replicas, request, call),
             PeerRequest::Get(request) => boxed(replicas, request, call),
             PeerRequest::Scan(request) => boxed(replicas, request, call),
-            PeerRequest::Txn(request) => boxed(&*self.router.transactions, request, call),
+            PeerRequest::Txn(request) => boxed(&*self.transactions, request, call),
             PeerRequest::Step(request) => boxed(replicas, request, call),
             PeerRequest::Feed(request) => boxed(replicas, request, call),
             PeerRequest::Backfill(request) => boxed(replicas, request, call),

@@ -16,7 +16,7 @@ use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::meta::Generations;
 use crate::peer;
-use crate::peer::reply::Found;
+use crate::peer::reply::KeyResults;
 use crate::placement::{self, RoutingTable};
 use crate::request::{Deadline, ScanPage, ScanQuery};
 use crate::router::leaders::Leaders;
@@ -31,7 +31,7 @@ const MISSING_MAX: usize = 256;
 
 impl Leaders {
     /// Sends a read to the replicas of a partition until one of them can read all keys.
-    pub(super) async fn call_replicas(&self, request: peer::Get, call: &Call) -> Result<Found> {
+    pub(super) async fn call_replicas(&self, request: peer::Get, call: &Call) -> Result<KeyResults> {
         let partition = request.partition;
         let attempt = |node| {
             self.metrics.count_attempt(self.view.own_number() == Some(node));
@@ -79,11 +79,11 @@ async fn read_in_turn<F>(
     targets: &[NodeId],
     deadline: Deadline,
     attempt: impl Fn(NodeId) -> F,
-) -> Option<Result<Found>>
+) -> Option<Result<KeyResults>>
 where
-    F: Future<Output = Result<Found>>,
+    F: Future<Output = Result<KeyResults>>,
 {
-    let mut best: Option<Result<Found>> = None;
+    let mut best: Option<Result<KeyResults>> = None;
     let (mut unasked, mut attempts) = (targets.iter().copied(), FuturesUnordered::new());
     loop {
         attempts.extend(unasked.next().map(&attempt));
@@ -271,8 +271,8 @@ mod tests {
     async fn other_replicas_are_read_after_corrupted_records_and_overloaded_nodes() {
         let corrupted = Error::new(Reason::ReplicaCorrupted, "corrupted");
         let overloaded = Error::new(Reason::Overloaded, "overloaded");
-        let partial: Result<Found> = Ok(vec![Ok(None), Err(corrupted)]);
-        let complete: Result<Found> = Ok(vec![Ok(None), Ok(None)]);
+        let partial: Result<KeyResults> = Ok(vec![Ok(None), Err(corrupted)]);
+        let complete: Result<KeyResults> = Ok(vec![Ok(None), Ok(None)]);
         let results = [partial.clone(), Err(overloaded), complete.clone()];
         let targets = [1, 2, 3].map(NodeId);
         let deadline = Instant::now() + Duration::from_secs(30);
@@ -296,7 +296,7 @@ mod tests {
             let result = read_in_turn(&[A, B], started + Duration::from_secs(5), attempt).await;
             (result, started.elapsed().as_secs())
         };
-        let found: Option<Result<Found>> = Some(Ok(vec![Ok(None)]));
+        let found: Option<Result<KeyResults>> = Some(Ok(vec![Ok(None)]));
         assert_eq!(read([4, 60]).await, (found.clone(), 4));
         assert_eq!(read([60, 0]).await, (found, 0), "a replica that hangs delays the read only briefly");
     }

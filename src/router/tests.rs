@@ -130,7 +130,7 @@ async fn commands_that_need_a_newer_cluster_version_are_rejected() {
     let sent = node.router.peers.ask(crate::types::NodeId(2), describe, soon()).await.unwrap_err();
     let share = crate::budget::fair_share::tests::pools(1 << 20).share(None, None);
     let deadlines = crate::budget::deadline::Deadlines::new(Instant::now(), Duration::from_secs(20));
-    let served = node.peer_service.serve(Bytes::new(), &share, deadlines, Arc::default(), &*node).await;
+    let served = node.router.serve(Bytes::new(), &share, deadlines, Arc::default(), &*node).await;
     assert_eq!(served.unwrap_err().reason, Reason::ClusterRefused, "version 1 has no INVALID_ARGUMENT");
     for error in [written, in_batch, proposed, sent] {
         assert_eq!(error.reason, Reason::ClusterRefused, "{error}");

@@ -93,14 +93,12 @@ impl Supervisor {
     /// Resolves when the process must exit, for example because of a disk error or a stopped group. Returns the reason.
     pub async fn failed(&self) -> Failure {
         let mut failure = self.failure.subscribe();
-        let reason = match failure.wait_for(Option::is_some).await {
-            Ok(failure) => failure.clone(),
-            Err(_) => None,
-        };
-        match reason {
-            Some(reason) => reason,
-            // Unreachable, because the sender lives as long as `self`.
-            None => std::future::pending().await,
+        loop {
+            if let Some(reason) = failure.borrow_and_update().clone() {
+                return reason;
+            }
+            // This can't fail, because the sender lives as long as `self`.
+            drop(failure.changed().await);
         }
     }
 }

@@ -63,11 +63,7 @@ impl Peer for NodeService {
         grants.bytes.shrink_to(CALL_BYTES);
         let node = &*self.node;
         let waits = Arc::<Waits>::default();
-        match node
-            .peer_service
-            .serve(request.into_inner().request, &share, deadlines, waits.clone(), node)
-            .await
-        {
+        match node.router.serve(request.into_inner().request, &share, deadlines, waits.clone(), node).await {
             Ok((response, memory)) => {
                 grants.response.get_or_init(|| memory);
                 Ok(Response::new(with_waits(to_reply(0, Ok(response)), &waits)))
@@ -123,7 +119,7 @@ impl Calls for NodeService {
         let call = async move {
             let waits = Arc::<Waits>::default();
             let served = match is_open {
-                Ok(()) => node.peer_service.serve(request, &share, deadlines, waits.clone(), &*node).await,
+                Ok(()) => node.router.serve(request, &share, deadlines, waits.clone(), &*node).await,
                 Err(error) => Err(error),
             };
             counted.answered(served.as_ref().map_or_else(|error| error.reason.row().grpc, |_| Code::Ok));

@@ -120,7 +120,7 @@ async fn send(node: &Node, header: Header, request: &PeerRequest, used_up: Resou
     let connection = pools.share(None, None);
     let deadlines = Deadlines::new(Instant::now(), TIMEOUT);
     let (response, memory) = node
-        .peer_service
+        .router
         .serve(encode(&(header, request)), &connection, deadlines, Default::default(), node)
         .await?;
     assert_eq!(memory.amount(), response.len());

@@ -38,10 +38,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 const FORGET_COUNT: usize = 64;
 const FORGET_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The task of one replica. It keeps neither the replica nor the router alive while it waits.
+/// The task of one replica. It does not keep the replica alive while it waits.
 #[derive(Debug)]
 pub(crate) struct Resolver {
-    transactions: Weak<Transactions>,
+    transactions: Arc<Transactions>,
     partition: PartitionId,
     replica: Weak<LocalReplica>,
     pending: Arc<Pending>,
@@ -50,12 +50,7 @@ pub(crate) struct Resolver {
 impl Resolver {
     pub fn new(transactions: &Arc<Transactions>, partition: PartitionId, replica: &Replica) -> Resolver {
         let pending = replica.pending.clone();
-        Resolver {
-            transactions: Arc::downgrade(transactions),
-            partition,
-            replica: Arc::downgrade(replica),
-            pending,
-        }
+        Resolver { transactions: transactions.clone(), partition, replica: Arc::downgrade(replica), pending }
     }
 
     /// Returns when the replica is gone.
@@ -63,15 +58,11 @@ impl Resolver {
         join(self.deliver_decisions(), self.ask_homes()).await;
     }
 
-    fn upgrade(&self) -> Option<(Arc<Transactions>, Replica)> {
-        self.transactions.upgrade().zip(self.replica.upgrade())
-    }
-
     /// Keeps one message in flight to each partition, so that the next one carries all that has come up meanwhile.
     async fn deliver_decisions(&self) {
         let home = &self.pending.home;
         // Each job returns the partition that it has kept busy. Forget keeps the home itself busy.
-        let mut jobs: FuturesUnordered<BoxFuture<'static, PartitionId>> = FuturesUnordered::new();
+        let mut jobs: FuturesUnordered<BoxFuture<'_, PartitionId>> = FuturesUnordered::new();
         let mut busy = BTreeSet::new();
         let mut forget_at = None;
         loop {
@@ -81,11 +72,11 @@ impl Resolver {
                 () = home.changed() => {}
                 () = sleep(if home.decision_count() == 0 { IDLE_INTERVAL } else { CHECK_INTERVAL }) => {}
             }
-            let Some((transactions, replica)) = self.upgrade() else { return };
+            let Some(replica) = self.replica.upgrade() else { return };
             if !replica.group.leads() && jobs.is_empty() {
                 // The other partitions learn of aborts by asking.
                 home.take_due(|_| false);
-                drop((transactions, replica));
+                drop(replica);
                 sleep(CHECK_INTERVAL).await;
                 continue;
             }
@@ -95,7 +86,7 @@ impl Resolver {
             }
             for (partition, finishes) in finishes {
                 busy.insert(partition);
-                jobs.push(deliver(transactions.clone(), self.pending.clone(), partition, finishes).boxed());
+                jobs.push(self.deliver(partition, finishes).boxed());
             }
             if delivered.is_empty() || busy.contains(&self.partition) {
                 continue;
@@ -105,7 +96,7 @@ impl Resolver {
             if is_late || delivered.len() >= FORGET_COUNT {
                 forget_at = None;
                 busy.insert(self.partition);
-                jobs.push(forget(transactions, self.partition, delivered).boxed());
+                jobs.push(self.forget(delivered).boxed());
             }
         }
     }
@@ -116,10 +107,10 @@ impl Resolver {
             if timeout(IDLE_INTERVAL, locks.wait_for_intents()).await.is_ok() {
                 sleep(CHECK_INTERVAL).await;
             }
-            let Some((transactions, replica)) = self.upgrade() else { return };
+            let Some(replica) = self.replica.upgrade() else { return };
             if replica.group.leads() {
                 let homes = locks.older_than(ASK_AFTER).into_iter();
-                let asked = homes.map(|(home, intents)| self.resolve(&transactions, home, intents));
+                let asked = homes.map(|(home, intents)| self.resolve(home, intents));
                 for error in join_all(asked).await.into_iter().filter_map(Result::err) {
                     tracing::debug!(partition = %self.partition, %error, "failed to resolve intents, retrying");
                 }
@@ -128,12 +119,8 @@ impl Resolver {
     }
 
     /// Asks a home about intents, each with its log index, and finishes those whose attempts have ended.
-    async fn resolve(
-        &self,
-        transactions: &Transactions,
-        home: PartitionId,
-        mut intents: Vec<(u64, AttemptId)>,
-    ) -> Result<()> {
+    async fn resolve(&self, home: PartitionId, mut intents: Vec<(u64, AttemptId)>) -> Result<()> {
+        let transactions = &self.transactions;
         intents.truncate(INTENTS_PER_STEP_MAX);
         let fates = if transactions.is_lost(home, intents.iter().map(|(_, attempt)| attempt)) {
             vec![Some(Fate::Abort); intents.len()]
@@ -154,48 +141,40 @@ impl Resolver {
         }
         Ok(())
     }
-}
 
-/// Sends a Finish, and returns its partition when the next one may follow.
-async fn deliver(
-    transactions: Arc<Transactions>,
-    pending: Arc<Pending>,
-    partition: PartitionId,
-    mut finishes: Vec<Finish>,
-) -> PartitionId {
-    finishes.truncate(INTENTS_PER_STEP_MAX);
-    let answer = match transactions.is_lost(partition, finishes.iter().map(|finish| &finish.attempt)) {
-        true => Ok(finishes.len()),
-        false => transactions.step(partition, step::Finish(finishes.clone()), &step_call()).await,
-    };
-    match answer {
-        Ok(count) => {
-            finishes.truncate(count);
-            pending.home.acknowledge(partition, &finishes);
+    /// Sends a Finish, and returns its partition when the next one may follow.
+    async fn deliver(&self, partition: PartitionId, mut finishes: Vec<Finish>) -> PartitionId {
+        let Resolver { transactions, pending, .. } = self;
+        finishes.truncate(INTENTS_PER_STEP_MAX);
+        let answer = match transactions.is_lost(partition, finishes.iter().map(|finish| &finish.attempt)) {
+            true => Ok(finishes.len()),
+            false => transactions.step(partition, step::Finish(finishes.clone()), &step_call()).await,
+        };
+        match answer {
+            Ok(count) => {
+                finishes.truncate(count);
+                pending.home.acknowledge(partition, &finishes);
+            }
+            Err(error) => {
+                tracing::debug!(%partition, %error, "failed to finish intents, retrying");
+                sleep(CHECK_INTERVAL).await;
+            }
         }
-        Err(error) => {
-            tracing::debug!(%partition, %error, "failed to finish intents, retrying");
-            drop(transactions);
+        partition
+    }
+
+    /// Deletes decisions, and returns the home when the next deletion may follow.
+    async fn forget(&self, delivered: Vec<AttemptId>) -> PartitionId {
+        let home = self.partition;
+        let call = step_call();
+        let deleted =
+            async { self.transactions.replicas.participant(home, &call)?.forget(delivered).await }.await;
+        if let Err(error) = deleted {
+            tracing::debug!(partition = %home, %error, "failed to delete decisions, retrying");
             sleep(CHECK_INTERVAL).await;
         }
+        home
     }
-    partition
-}
-
-/// Deletes decisions, and returns the home when the next deletion may follow.
-async fn forget(
-    transactions: Arc<Transactions>,
-    home: PartitionId,
-    delivered: Vec<AttemptId>,
-) -> PartitionId {
-    let call = step_call();
-    let deleted = async { transactions.replicas.participant(home, &call)?.forget(delivered).await }.await;
-    if let Err(error) = deleted {
-        tracing::debug!(partition = %home, %error, "failed to delete decisions, retrying");
-        drop(transactions);
-        sleep(CHECK_INTERVAL).await;
-    }
-    home
 }
 
 fn step_call() -> Call {

@@ -64,7 +64,7 @@ impl Transactions {
     ) -> Result<S::Answer> {
         let request = peer::Step { partition, step: step.into_step() };
         // The future is boxed, because each transaction would otherwise need memory for it.
-        let reached = Box::pin(self.leaders.call(&*self.replicas, request, call)).await;
-        expected(S::answer(reached.result?))
+        let delivery = Box::pin(self.leaders.call(&*self.replicas, request, call)).await;
+        expected(S::answer(delivery.result?))
     }
 }

@@ -63,7 +63,7 @@ pub enum Disposal {
     Keep,
     /// It is never replaced or destroyed, even if it moves.
     Preserve,
-    /// It gives up the leadership, and is quarantined once the other replicas agree with each other.
+    /// It transfers the leadership, and is quarantined once the other replicas agree with each other.
     Quarantine,
     /// It is replaced once the other replicas agree with each other.
     Replace,

@@ -33,7 +33,6 @@ use crate::peer::Peers;
 use crate::raft::{self, Group, Machine, Store};
 use crate::replicas::{Foundation, Local, Replicas};
 use crate::router::Router;
-use crate::router::serve::PeerService;
 use crate::runtime::{self, InjectedBug};
 use crate::simulation::{CLUSTER_ID, PARTITIONS, REPLICAS, sim};
 use crate::supervisor::Supervisor;
@@ -88,7 +87,6 @@ pub struct Process {
     pub replicas: Arc<Replicas>,
     pub router: Arc<Router>,
     pub status: Arc<ClusterStatus>,
-    pub peer_service: PeerService,
     /// Stands for the connections from other nodes.
     pub share: Arc<Share>,
 }
@@ -218,15 +216,7 @@ impl Host {
             ClusterStatus::new(&local, router.clone(), settings.clone(), Security::default(), false, tokens);
         let healer = Healer::new(&local, router.clone(), settings, status.clone());
         let Local { view, supervisor, replicas } = local;
-        let process = Process {
-            peer_service: PeerService::new(router.clone()),
-            share: new_share(),
-            view,
-            supervisor,
-            replicas,
-            router,
-            status,
-        };
+        let process = Process { share: new_share(), view, supervisor, replicas, router, status };
         sim().executor.spawn(run(self.id, process.clone(), healer).boxed_local());
         self.running = Some(RunningNode { process, disk, engine });
     }

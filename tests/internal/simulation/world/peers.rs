@@ -103,8 +103,7 @@ async fn serve(process: Process, request: Bytes, timeout: Duration) -> v1::PeerR
     {
         sleep(sim().network.rng.ms(1, open.hold.map_or(20, |hold| 20 + u64::from(hold.limit_ms)))).await;
     }
-    let served =
-        process.peer_service.serve(request, &process.share, deadlines, Default::default(), &process).await;
+    let served = process.router.serve(request, &process.share, deadlines, Default::default(), &process).await;
     to_reply(0, served.map(|(response, _)| response))
 }
 
