@@ -5,7 +5,7 @@
 
 use std::ffi::OsString;
 
-use super::keys::{KEYS, Key, REPLACED};
+use super::keys::{KEYS, Key};
 use super::layers::{Entry, suggest_key};
 use super::problem::{Origin, Problem};
 use super::value::{RawValue, accept};
@@ -29,7 +29,7 @@ pub fn read(variables: &[(OsString, OsString)], problems: &mut Vec<Problem>) -> 
     let mut entries = Vec::new();
     for (name, value) in matching {
         let origin = Origin::Env(name.clone());
-        let Some(key) = KEYS.iter().chain(&REPLACED).find(|key| key.env_name() == name) else {
+        let Some(key) = KEYS.iter().find(|key| key.env_name() == name) else {
             let full = name.trim_start_matches(PREFIX).replace("__", ".").to_lowercase();
             let hint = match lookalike(&name).or_else(|| suggest_key(&full)) {
                 Some(key) => format!("did you mean {}?", key.env_name()),

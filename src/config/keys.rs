@@ -1,6 +1,6 @@
 //! Defines each setting once: its key, default, rules and description, and its field in [`Config`]. Validation, the
-//! packaged `rushkv.toml`, the reference table and `--print-config` all use [`KEYS`]. Other keys are rejected, except
-//! those of earlier versions. `docs/decisions/code.md` explains the design.
+//! packaged `rushkv.toml`, the reference table and `--print-config` all use [`KEYS`]. Other keys are rejected.
+//! `docs/decisions/code.md` explains the design.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -267,19 +267,9 @@ settings! {
     "log.format" = "text" => log_format: String, Kind::Choice(&["text", "json"]), Reload::Restart;
 }
 
-/// Keys of earlier versions. They have no effect, but cause only a warning, so that a node starts with its old
-/// configuration after an upgrade. `doc` is the hint of the warning.
-pub static REPLACED: [Key; 1] = [Key {
-    name: "storage.cache",
-    kind: Kind::Bytes { min: 0 },
-    default: "0",
-    doc: "remove it, and set memory if the node should cache more records",
-    reload: Reload::Restart,
-}];
-
-/// Finds a key by its full name. The result may be one of the [`REPLACED`] keys.
+/// Finds a key by its full name.
 pub fn find(name: &str) -> Option<&'static Key> {
-    KEYS.iter().chain(&REPLACED).find(|key| key.name == name)
+    KEYS.iter().find(|key| key.name == name)
 }
 
 impl Key {

@@ -2,7 +2,7 @@
 
 use rushkv_protocol::address::HostPort;
 
-use super::keys::{self, Config, Kind};
+use super::keys::{Config, Kind};
 use super::layers::{Entry, Layers};
 use super::problem::{Origin, Problem};
 use super::value::{self, RawValue, Value, accept};
@@ -126,10 +126,6 @@ pub fn check(
     }
     if are_valid(&["addr", "advertise_addr", "peers"]) {
         check_advertised(&config, &mut report, warnings);
-    }
-    for key in keys::REPLACED.iter().filter(|key| layers.find(key.name).is_some()) {
-        let message = "no longer has an effect".to_string();
-        warnings.push(problem_of(layers, key.name, message, key.doc.to_string()));
     }
     if config.memory_bytes > memory_limit / 4 * 3 {
         let (memory, limit) = (config.memory_bytes >> 20, memory_limit >> 20);

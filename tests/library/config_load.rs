@@ -275,22 +275,6 @@ fn words_and_units_become_typed_values() {
     assert_eq!((config.admin_socket, config.metrics_addr), (Some("off".into()), None));
 }
 
-/// Package upgrades keep an edited configuration file, which still contains every key from the version that created it.
-#[test]
-fn keys_of_earlier_versions_are_ignored_with_a_warning() {
-    for case in [
-        Case { files: &[("rushkv.toml", "[storage]\ncache = '128MiB'\n")], ..Case::default() },
-        Case { env: &[("RUSHKV__STORAGE__CACHE", "128MiB")], ..Case::default() },
-        Case { flags: &["storage.cache=128MiB"], ..Case::default() },
-    ] {
-        let loaded = load(&case).expect("valid");
-        let warnings: Vec<String> = loaded.warnings.iter().map(ToString::to_string).collect();
-        assert_eq!(warnings.len(), 1, "{warnings:?}");
-        assert!(warnings[0].contains("storage.cache = 134217728: no longer has an effect"), "{warnings:?}");
-        assert!(!config::print(&loaded).contains("\ncache"), "only current keys are printed");
-    }
-}
-
 #[test]
 fn errors_name_the_flag() {
     insta::assert_snapshot!(outcome(&Case {
