@@ -70,7 +70,6 @@ pub struct Cluster {
     /// Names of the members by node number.
     pub members: BTreeMap<u32, String>,
     /// The addresses of the members, with which survivors find each other.
-    #[serde(default)]
     pub addresses: Vec<String>,
     /// Replica ids by partition.
     pub partitions: BTreeMap<u32, Vec<u64>>,

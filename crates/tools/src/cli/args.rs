@@ -104,7 +104,7 @@ pub struct Args {
     /// Run up to N single-key commands of a batch concurrently, in any order
     ///
     /// The output keeps the order of the commands. Any other command runs alone, after all commands before it.
-    #[arg(long = "in-flight", alias = "at-once", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4096))]
+    #[arg(long = "in-flight", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub in_flight: Option<u16>,
 
     /// Stop a batch at the first command whose exit code is not 0, and print its position

@@ -224,7 +224,7 @@ async fn a_concurrent_batch_keeps_the_order_of_its_output() {
     let output = cli(&fake, &["--in-flight=64", "-commands", &puts.join(";")]).await;
     assert_eq!((output.text(), output.exit), ("OK\n".repeat(200), 0), "{output:?}");
     let line = "get k1; get none; bogus; scan k19 --keys-only; get k2; exists k3; exit; put k1 x";
-    let output = cli(&fake, &["-batch", "-at-once", "8", "-commands", line]).await;
+    let output = cli(&fake, &["-batch", "-in-flight", "8", "-commands", line]).await;
     let scanned: String =
         std::iter::once("k19\n".into()).chain((190..200).map(|n| format!("k{n}\n"))).collect();
     assert_eq!((output.text(), output.exit), (format!("v1\n{scanned}v2\nyes\n"), 3), "{output:?}");

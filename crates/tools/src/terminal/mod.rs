@@ -71,10 +71,7 @@ pub fn long_flags(command: &clap::Command) -> Vec<String> {
     let mut names: Vec<String> = vec!["help".into(), "version".into()];
     let mut todo = vec![command];
     while let Some(command) = todo.pop() {
-        for argument in command.get_arguments() {
-            let aliases = argument.get_all_aliases().into_iter().flatten();
-            names.extend(argument.get_long().into_iter().chain(aliases).map(String::from));
-        }
+        names.extend(command.get_arguments().filter_map(clap::Arg::get_long).map(String::from));
         todo.extend(command.get_subcommands());
     }
     names.sort();
