@@ -36,12 +36,13 @@ enum Access {
 }
 
 impl Access {
-    /// Returns `None` if the node is new, or if the file is missing or damaged.
+    /// Returns `None` if the file is missing or damaged, and the node has never required TLS.
     fn read(data_dir: &Path) -> Option<Access> {
         match fs::read(data_dir.join(ACCESS)).as_deref() {
             Ok(b"local") => Some(Access::Local),
             Ok(b"plaintext") => Some(Access::Plaintext),
             Ok(b"tls") => Some(Access::Tls),
+            // `record` writes the marker first, so a crash can leave only the marker. Such a node must not start open.
             _ if data_dir.join(MARKER).exists() => Some(Access::Tls),
             _ => None,
         }
