@@ -5,10 +5,11 @@
 
 use std::ffi::OsString;
 
+use super::Setting;
 use super::keys::{KEYS, Key};
-use super::layers::{Entry, suggest_key};
+use super::layers::suggest_key;
 use super::problem::{Origin, Problem};
-use super::value::{RawValue, accept};
+use super::value::RawValue;
 
 pub const PREFIX: &str = "RUSHKV__";
 
@@ -19,7 +20,7 @@ fn lookalike(name: &str) -> Option<&'static Key> {
 }
 
 /// Parses all variables that start with [`PREFIX`]. Ignores the others, unless they only lack underscores.
-pub fn read(variables: &[(OsString, OsString)], problems: &mut Vec<Problem>) -> Vec<Entry> {
+pub fn read(variables: &[(OsString, OsString)], problems: &mut Vec<Problem>) -> Vec<Setting> {
     let mut matching: Vec<(String, &OsString)> = variables
         .iter()
         .map(|(name, value)| (name.to_string_lossy().into_owned(), value))
@@ -35,28 +36,19 @@ pub fn read(variables: &[(OsString, OsString)], problems: &mut Vec<Problem>) -> 
                 Some(key) => format!("did you mean {}?", key.env_name()),
                 None => "unset it; list all keys with: rushkv --generate config".to_string(),
             };
-            problems.push(Problem { origin, setting: None, message: "unknown key".to_string(), hint });
+            problems.push(Problem::new(origin, "unknown key", hint));
             continue;
         };
         let Some(text) = value.to_str() else {
-            problems.push(Problem {
-                origin,
-                setting: Some((key.name.to_string(), String::new())),
-                message: "is not UTF-8".to_string(),
-                hint: "encode the value as UTF-8".to_string(),
-            });
+            problems
+                .push(Problem::new(origin, "is not UTF-8", "encode the value as UTF-8").about(key.name, ""));
             continue;
         };
         // An environment file from Windows sets an empty value to a carriage return.
         let raw_value = RawValue::Untyped(if text.trim().is_empty() { "" } else { text }.to_string());
-        match accept(key.kind, &raw_value) {
-            Ok(value) => entries.push(Entry { key, value, origin }),
-            Err(invalid) => problems.push(Problem {
-                origin,
-                setting: Some((key.name.to_string(), raw_value.to_string())),
-                message: invalid.message,
-                hint: invalid.hint,
-            }),
+        match Setting::parse(key, &raw_value, origin) {
+            Ok(setting) => entries.push(setting),
+            Err(problem) => problems.push(*problem),
         }
     }
     entries

@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 
 use toml::de::{DeTable, DeValue};
 
+use super::Setting;
 use super::keys::{self, SECTIONS};
-use super::layers::{Entry, suggest_key};
+use super::layers::suggest_key;
 use super::problem::{Origin, Problem, suggest};
-use super::value::{RawValue, accept};
+use super::value::RawValue;
 use rushkv_protocol::input;
 
 /// Maximum size of a configuration file, in bytes: about a thousand times the size of a file that sets all keys.
@@ -16,7 +17,7 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 /// The entries of a file, and whether the file could be parsed completely.
 #[derive(Debug)]
 pub struct ParsedFile {
-    pub entries: Vec<Entry>,
+    pub entries: Vec<Setting>,
     /// False if the file could not be read or parsed. A key that is missing from `entries` may then still be set in the
     /// file.
     pub complete: bool,
@@ -24,10 +25,10 @@ pub struct ParsedFile {
 
 /// Reads and parses the file at `path`.
 pub fn read(path: &Path, problems: &mut Vec<Problem>) -> ParsedFile {
-    match read_text(path) {
+    match input::open(path).and_then(|file| input::text(file, FILE_BYTES_MAX)) {
         Ok(text) => parse(path, &text, problems),
-        Err(problem) => {
-            problems.push(*problem);
+        Err(error) => {
+            problems.push(unreadable(path, &error));
             ParsedFile { entries: Vec::new(), complete: false }
         }
     }
@@ -69,30 +70,8 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Problem {
         ErrorKind::InvalidData => "specify a configuration file",
         _ => "specify a readable file",
     };
-    file_problem(path, format!("can't be read: {error}"), hint)
-}
-
-fn read_text(path: &Path) -> Result<String, Box<Problem>> {
-    let text = input::open(path).and_then(|file| input::text(file, FILE_BYTES_MAX));
-    text.map_err(|error| Box::new(unreadable(path, &error)))
-}
-
-/// Creates a problem that applies to the whole file.
-fn file_problem(path: &Path, message: String, hint: &str) -> Problem {
     let origin = Origin::File { path: path.to_path_buf(), line: 0, column: 0 };
-    Problem { origin, setting: None, message, hint: hint.to_string() }
-}
-
-/// Creates a problem for the given byte offset in the file.
-fn problem_at(
-    path: &Path,
-    text: &str,
-    offset: usize,
-    setting: Option<(String, String)>,
-    message: String,
-    hint: impl Into<String>,
-) -> Problem {
-    Problem { origin: origin(path, text, offset), setting, message, hint: hint.into() }
+    Problem::new(origin, format!("can't be read: {error}"), hint)
 }
 
 fn origin(path: &Path, text: &str, offset: usize) -> Origin {
@@ -113,7 +92,11 @@ pub fn parse(path: &Path, text: &str, problems: &mut Vec<Problem>) -> ParsedFile
     for error in &errors {
         let offset = error.span().map_or(0, |span| span.start);
         let message = error.message().trim().replace('\n', ", ");
-        problems.push(problem_at(path, text, offset, None, message, "see https://toml.io for the syntax"));
+        problems.push(Problem::new(
+            origin(path, text, offset),
+            message,
+            "see https://toml.io for the syntax",
+        ));
     }
     let mut walk = Walker { path, text, entries: Vec::new(), problems };
     if errors.is_empty() {
@@ -131,7 +114,7 @@ pub fn parse(path: &Path, text: &str, problems: &mut Vec<Problem>) -> ParsedFile
 struct Walker<'a> {
     path: &'a Path,
     text: &'a str,
-    entries: Vec<Entry>,
+    entries: Vec<Setting>,
     problems: &'a mut Vec<Problem>,
 }
 
@@ -150,14 +133,14 @@ impl Walker<'_> {
                     DeValue::Table(inner) => self.table(&full, inner),
                     _ => {
                         let hint = format!("write [{full}] and put its keys below it");
-                        self.push(key_at, &full, "", "is a section, not a key".to_string(), hint);
+                        self.push(key_at, &full, "is a section, not a key".to_string(), hint);
                     }
                 }
             } else if is_section(name.get_ref()) && value.get_ref().is_table() {
                 // TOML reads `storage.engine` below the header `[log]` as `log.storage.engine`.
                 let message = format!("is below the header [{section}], so it belongs to that section");
                 let hint = "move it above the first header".to_string();
-                self.push(key_at, name.get_ref(), "", message, hint);
+                self.push(key_at, name.get_ref(), message, hint);
             } else {
                 self.unknown(&full, matches!(value.get_ref(), DeValue::Table(_)), key_at);
             }
@@ -165,15 +148,9 @@ impl Walker<'_> {
     }
 
     fn value(&mut self, key: &'static keys::Key, value: &DeValue<'_>, offset: usize) {
-        let raw_value = raw_value(value);
-        match accept(key.kind, &raw_value) {
-            Ok(value) => {
-                let origin = origin(self.path, self.text, offset);
-                self.entries.push(Entry { key, value, origin });
-            }
-            Err(invalid) => {
-                self.push(offset, key.name, &raw_value.to_string(), invalid.message, invalid.hint)
-            }
+        match Setting::parse(key, &raw_value(value), origin(self.path, self.text, offset)) {
+            Ok(setting) => self.entries.push(setting),
+            Err(problem) => self.problems.push(*problem),
         }
     }
 
@@ -189,16 +166,15 @@ impl Walker<'_> {
             Some(meant) => format!("did you mean {meant}?"),
             None => "remove it; list all keys with: rushkv --generate config".to_string(),
         };
-        self.push(offset, full, "", what.to_string(), hint);
+        self.push(offset, full, what.to_string(), hint);
     }
 
-    fn push(&mut self, offset: usize, key: &str, value: &str, message: String, hint: String) {
+    fn push(&mut self, offset: usize, key: &str, message: String, hint: String) {
         let key = match key.chars().all(|c| c.is_ascii_graphic()) {
             true => key.to_string(),
             false => format!("{key:?}"),
         };
-        let setting = Some((key, value.to_string()));
-        self.problems.push(problem_at(self.path, self.text, offset, setting, message, hint));
+        self.problems.push(Problem::new(origin(self.path, self.text, offset), message, hint).about(&key, ""));
     }
 }
 

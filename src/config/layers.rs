@@ -3,17 +3,10 @@
 use figment::value::{Dict, Map, Value as FigmentValue};
 use figment::{Figment, Metadata, Profile, Provider, Source};
 
+use super::Setting;
 use super::keys::{self, KEYS, Key};
-use super::problem::{Origin, suggest};
+use super::problem::suggest;
 use super::value::Value;
-
-/// A validated value and its origin.
-#[derive(Debug, Clone)]
-pub struct Entry {
-    pub key: &'static Key,
-    pub value: Value,
-    pub origin: Origin,
-}
 
 /// Given an unknown name, suggests the key that the user probably meant.
 pub fn suggest_key(full: &str) -> Option<&'static Key> {
@@ -46,14 +39,14 @@ pub fn suggest_key(full: &str) -> Option<&'static Key> {
 /// The layers, lowest precedence first.
 #[derive(Debug, Default)]
 pub struct Layers {
-    layers: Vec<Vec<Entry>>,
+    layers: Vec<Vec<Setting>>,
     figment: Figment,
 }
 
 /// Adapts a layer to figment's `Provider` trait. The layer's index serves as the name of the source.
 struct LayerProvider<'a> {
     index: usize,
-    entries: &'a [Entry],
+    entries: &'a [Setting],
 }
 
 impl Provider for LayerProvider<'_> {
@@ -89,14 +82,14 @@ impl Provider for LayerProvider<'_> {
 
 impl Layers {
     /// Adds a layer that overrides the existing ones.
-    pub fn push(&mut self, entries: Vec<Entry>) {
+    pub fn push(&mut self, entries: Vec<Setting>) {
         let provider = LayerProvider { index: self.layers.len(), entries: &entries };
         self.figment = std::mem::take(&mut self.figment).merge(provider);
         self.layers.push(entries);
     }
 
     /// Returns the effective value of a key, with its origin.
-    pub fn find(&self, name: &str) -> Option<&Entry> {
+    pub fn find(&self, name: &str) -> Option<&Setting> {
         let index: usize = self.figment.find_metadata(name)?.source.as_ref()?.custom()?.parse().ok()?;
         // Within a layer the last entry wins, as in figment.
         self.layers.get(index)?.iter().rev().find(|entry| entry.key.name == name)

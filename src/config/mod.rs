@@ -28,7 +28,7 @@ use rushkv_protocol::address::{self, HostPort};
 
 use crate::tls;
 use keys::{KEYS, Key};
-use layers::{Entry, Layers};
+use layers::Layers;
 use value::{RawValue, Value, ValueError, accept};
 
 pub use keys::Config;
@@ -77,6 +77,18 @@ pub struct Setting {
     pub key: &'static Key,
     pub value: Value,
     pub origin: Origin,
+}
+
+impl Setting {
+    /// Checks a value against the rules of its key.
+    fn parse(key: &'static Key, raw: &RawValue, origin: Origin) -> Result<Setting, Box<Problem>> {
+        match accept(key.kind, raw) {
+            Ok(value) => Ok(Setting { key, value, origin }),
+            Err(invalid) => {
+                Err(Box::new(Problem::new(origin, invalid.message, invalid.hint).about(key.name, raw)))
+            }
+        }
+    }
 }
 
 /// A valid configuration with the origins of its values.
@@ -156,11 +168,7 @@ pub fn load(sources: &Sources) -> Result<LoadedConfig, Vec<Problem>> {
     layers.push(flags);
     layers.push(name_from_host(&layers).into_iter().collect());
 
-    let settings: Vec<Setting> = KEYS
-        .iter()
-        .filter_map(|key| layers.find(key.name))
-        .map(|entry| Setting { key: entry.key, value: entry.value.clone(), origin: entry.origin.clone() })
-        .collect();
+    let settings: Vec<Setting> = KEYS.iter().filter_map(|key| layers.find(key.name)).cloned().collect();
     let mut warnings = Vec::new();
     // If a file could not be parsed, keys may be missing, so the cross-key checks would report false problems.
     let config = match complete {
@@ -178,25 +186,25 @@ pub fn load(sources: &Sources) -> Result<LoadedConfig, Vec<Problem>> {
 
 /// Returns the lowest layer. Without a configuration file, the defaults match the original Go version: the node is
 /// called `node1` and stores its data in `./data`. With a file, they are suitable for a system service.
-fn defaults(with_file: bool) -> Vec<Entry> {
+fn defaults(with_file: bool) -> Vec<Setting> {
     let value_of = |key: &Key| match (key.name, with_file) {
         ("node_id", false) => Value::Text("node1".to_string()),
         ("data_dir", false) => Value::Text("./data".to_string()),
         _ => default_value(key),
     };
-    KEYS.iter().map(|key| Entry { key, value: value_of(key), origin: Origin::Default }).collect()
+    KEYS.iter().map(|key| Setting { key, value: value_of(key), origin: Origin::Default }).collect()
 }
 
 /// Returns the default of a system service for `node_id` if a variable or `--set` gives the data directory. Such a node
 /// has no file only because automation or a container configures it, and all its peers would be called `node1`.
-fn name_from_host(layers: &Layers) -> Option<Entry> {
+fn name_from_host(layers: &Layers) -> Option<Setting> {
     let is_deployed = match &layers.find("data_dir")?.origin {
         Origin::Env(_) => true,
         Origin::Flag(flag) => flag == "--set",
         Origin::Default | Origin::File { .. } => false,
     };
     let unset = layers.find("node_id").filter(|entry| is_deployed && entry.origin == Origin::Default)?;
-    Some(Entry { key: unset.key, value: default_value(unset.key), origin: Origin::Default })
+    Some(Setting { key: unset.key, value: default_value(unset.key), origin: Origin::Default })
 }
 
 fn default_value(key: &Key) -> Value {
@@ -207,51 +215,37 @@ fn default_value(key: &Key) -> Value {
 }
 
 /// Parses the `--set KEY=VALUE` flags.
-fn set_flags(set: &[String], problems: &mut Vec<Problem>) -> Vec<Entry> {
-    let mut entries = Vec::new();
-    for argument in set {
-        let origin = Origin::Flag("--set".to_string());
-        let mut fail = |setting: Option<(String, String)>, message: String, hint: String| {
-            problems.push(Problem { origin: origin.clone(), setting, message, hint });
+fn set_flags(set: &[String], problems: &mut Vec<Problem>) -> Vec<Setting> {
+    let parse = |argument: &String| set_flag(argument).map_err(|problem| problems.push(*problem)).ok();
+    set.iter().filter_map(parse).collect()
+}
+
+fn set_flag(argument: &str) -> Result<Setting, Box<Problem>> {
+    let origin = Origin::Flag("--set".to_string());
+    let Some((name, text)) = argument.split_once('=') else {
+        let hint = "use --set KEY=VALUE, such as --set storage.engine=sled";
+        return Err(Problem::new(origin, format!("{argument:?} contains no '='"), hint).into());
+    };
+    let Some(key) = keys::find(name.trim()) else {
+        let hint = match layers::suggest_key(name.trim()) {
+            Some(key) => format!("did you mean {}?", key.name),
+            None => "list all keys with: rushkv --generate config".to_string(),
         };
-        let Some((name, text)) = argument.split_once('=') else {
-            let hint = "use --set KEY=VALUE, such as --set storage.engine=sled".to_string();
-            fail(None, format!("{argument:?} contains no '='"), hint);
-            continue;
-        };
-        let Some(key) = keys::find(name.trim()) else {
-            let hint = match layers::suggest_key(name.trim()) {
-                Some(key) => format!("did you mean {}?", key.name),
-                None => "list all keys with: rushkv --generate config".to_string(),
-            };
-            fail(None, format!("unknown key {name:?}"), hint);
-            continue;
-        };
-        let raw_value = RawValue::Untyped(text.to_string());
-        match accept(key.kind, &raw_value) {
-            Ok(value) => entries.push(Entry { key, value, origin: origin.clone() }),
-            Err(invalid) => {
-                fail(Some((key.name.to_string(), raw_value.to_string())), invalid.message, invalid.hint)
-            }
-        }
-    }
-    entries
+        return Err(Problem::new(origin, format!("unknown key {name:?}"), hint).into());
+    };
+    Setting::parse(key, &RawValue::Untyped(text.to_string()), origin)
 }
 
 /// Parses the legacy flags. `-addr` and `-port` each set one half of `addr`; the other half keeps its value from the
 /// layers below.
-fn legacy_flags(flags: &Flags, below: &Layers, problems: &mut Vec<Problem>) -> Vec<Entry> {
+fn legacy_flags(flags: &Flags, below: &Layers, problems: &mut Vec<Problem>) -> Vec<Setting> {
     let mut entries = Vec::new();
     let mut push = |flag: &str, name: &str, shown: &str, value: Result<Value, value::ValueError>| {
         let origin = Origin::Flag(flag.to_string());
         match (keys::find(name), value) {
-            (Some(key), Ok(value)) => entries.push(Entry { key, value, origin }),
-            (_, Err(invalid)) => problems.push(Problem {
-                origin,
-                setting: Some((name.to_string(), value::quote(shown))),
-                message: invalid.message,
-                hint: invalid.hint,
-            }),
+            (Some(key), Ok(value)) => entries.push(Setting { key, value, origin }),
+            (_, Err(invalid)) => problems
+                .push(Problem::new(origin, invalid.message, invalid.hint).about(name, value::quote(shown))),
             (None, Ok(_)) => {}
         }
     };

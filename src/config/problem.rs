@@ -42,6 +42,17 @@ pub struct Problem {
     pub hint: String,
 }
 
+impl Problem {
+    pub(super) fn new(origin: Origin, message: impl Into<String>, hint: impl Into<String>) -> Problem {
+        Problem { origin, setting: None, message: message.into(), hint: hint.into() }
+    }
+
+    /// Names the key that the problem concerns, and its value as written.
+    pub(super) fn about(self, key: &str, value: impl fmt::Display) -> Problem {
+        Problem { setting: Some((key.to_string(), value.to_string())), ..self }
+    }
+}
+
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", rushkv_protocol::shell::printable(&self.origin.to_string()))?;
@@ -61,40 +72,15 @@ impl fmt::Display for Problem {
 
 /// Returns the known word that is most similar to `word`, or `None` if no word is similar enough.
 pub fn suggest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let word = word.to_lowercase();
+    // Limits the cost of comparing long inputs. All known words are shorter than this.
+    const CHARS_MAX: usize = 64;
+    let word: String = word.to_lowercase().chars().take(CHARS_MAX).collect();
     known
         .into_iter()
-        .map(|candidate| (distance(&word, candidate), candidate))
+        .map(|candidate| (strsim::osa_distance(&word, candidate), candidate))
         .filter(|(distance, candidate)| *distance <= (candidate.len() / 3).max(1))
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)
-}
-
-/// Returns the edit distance between two words: the number of insertions, deletions, replacements and swaps of adjacent
-/// characters.
-fn distance(a: &str, b: &str) -> usize {
-    // Limits the cost of comparing long inputs. All known words are shorter than this.
-    const CHARS_MAX: usize = 64;
-    let a: Vec<char> = a.chars().take(CHARS_MAX).collect();
-    let b: Vec<char> = b.chars().take(CHARS_MAX).collect();
-    let mut rows = vec![vec![0; b.len() + 1]; a.len() + 1];
-    for (i, row) in rows.iter_mut().enumerate() {
-        row[0] = i;
-    }
-    for (j, cell) in rows[0].iter_mut().enumerate() {
-        *cell = j;
-    }
-    for i in 1..=a.len() {
-        for j in 1..=b.len() {
-            let replace = rows[i - 1][j - 1] + usize::from(a[i - 1] != b[j - 1]);
-            let mut best = replace.min(rows[i - 1][j] + 1).min(rows[i][j - 1] + 1);
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                best = best.min(rows[i - 2][j - 2] + 1);
-            }
-            rows[i][j] = best;
-        }
-    }
-    rows[a.len()][b.len()]
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use rushkv_protocol::address::HostPort;
 
 use super::keys::{Config, Kind};
-use super::layers::{Entry, Layers};
+use super::layers::Layers;
 use super::problem::{Origin, Problem};
 use super::value::{self, RawValue, Value, accept};
 use crate::budget::memory::Memory;
@@ -68,12 +68,12 @@ fn problem_of(layers: &Layers, key: &str, message: String, hint: String) -> Prob
     let entry = layers.find(key);
     let origin = entry.map_or(Origin::Default, |entry| entry.origin.clone());
     let value = entry.map_or(String::new(), |entry| entry.value.to_string());
-    Problem { origin, setting: Some((key.to_string(), value)), message, hint }
+    Problem::new(origin, message, hint).about(key, value)
 }
 
 /// Returns a value in the form that its field in [`Config`] has: a number for an amount, and an empty string for `None`.
 /// The placeholders of `node_id` and `metrics.addr` can be invalid, so [`check`] resolves them.
-fn field_value(entry: &Entry, memory_limit: u64) -> Option<Value> {
+fn field_value(entry: &super::Setting, memory_limit: u64) -> Option<Value> {
     Some(match (entry.key.kind, &entry.value) {
         (Kind::Memory, Value::Text(text)) => {
             Value::Number(value::memory(&RawValue::Text(text.clone())).ok()?.resolve(memory_limit))
@@ -100,12 +100,8 @@ pub fn check(
     let mut config = match Config::read(|name| field_value(layers.find(name)?, memory_limit)) {
         Ok(config) => config,
         Err(name) => {
-            problems.push(Problem {
-                origin: Origin::Default,
-                setting: None,
-                message: format!("the layers can't be merged: {name} has the wrong type"),
-                hint: "this is a bug; please report it".to_string(),
-            });
+            let message = format!("the layers can't be merged: {name} has the wrong type");
+            problems.push(Problem::new(Origin::Default, message, "this is a bug; please report it"));
             return None;
         }
     };
