@@ -71,7 +71,7 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Problem {
         _ => "specify a readable file",
     };
     let origin = Origin::File { path: path.to_path_buf(), line: 0, column: 0 };
-    Problem::new(origin, format!("can't be read: {error}"), hint)
+    Problem { errno: error.raw_os_error(), ..Problem::new(origin, format!("can't be read: {error}"), hint) }
 }
 
 fn origin(path: &Path, text: &str, offset: usize) -> Origin {

@@ -40,11 +40,13 @@ pub struct Problem {
     pub message: String,
     /// How to fix the problem. Empty if the message already explains the fix.
     pub hint: String,
+    /// The errno, if the operating system could not read a file.
+    pub errno: Option<i32>,
 }
 
 impl Problem {
     pub(super) fn new(origin: Origin, message: impl Into<String>, hint: impl Into<String>) -> Problem {
-        Problem { origin, setting: None, message: message.into(), hint: hint.into() }
+        Problem { origin, setting: None, message: message.into(), hint: hint.into(), errno: None }
     }
 
     /// Names the key that the problem concerns, and its value as written.

@@ -39,6 +39,7 @@ use crate::cluster::options::{Options, Security};
 use crate::config::{self, Config, LoadedConfig, Problem, Sources};
 use crate::node::{Node, recorded_name};
 use crate::supervisor::Failure;
+use crate::tls::SetupError;
 use crate::{dev_build, disk, error, limits, metrics};
 use admin_socket::AdminSocket;
 use args::Args;
@@ -108,15 +109,15 @@ fn report_problems(problems: &[Problem]) -> ExitCode {
         count => format!("{count} problems"),
     };
     logging::write_plain(Level::ERROR, &format!("rushkv: invalid configuration: {count}"));
-    exit_code_for(&problems.iter().map(Problem::to_string).collect::<String>())
+    exit_code_for(problems.iter().filter_map(|problem| problem.errno))
 }
 
 /// Returns the exit code after the configuration or the secret file could not be used. If that can pass without a change
-/// to them, the service manager has to try again. The errors of both are only text by now.
-fn exit_code_for(reason: &str) -> ExitCode {
+/// to them, the service manager has to try again.
+fn exit_code_for(errnos: impl IntoIterator<Item = i32>) -> ExitCode {
     use rustix::io::Errno;
     let passing = [Errno::IO, Errno::STALE, Errno::TIMEDOUT, Errno::NOTCONN, Errno::NOMEM, Errno::NFILE];
-    let may_pass = passing.into_iter().any(|errno| reason.contains(&io::Error::from(errno).to_string()));
+    let may_pass = errnos.into_iter().any(|errno| passing.contains(&Errno::from_raw_os_error(errno)));
     ExitCode::from(if may_pass { EXIT_FAILED } else { EXIT_CONFIG })
 }
 
@@ -177,10 +178,10 @@ fn start(sources: Sources, mut loaded: LoadedConfig) -> ExitCode {
     }
     let security = match security::decide(&loaded) {
         Ok(security) => security,
-        Err(reason) => {
-            error!("{reason}");
-            systemd::Notifier::from_env().status(&reason);
-            return exit_code_for(&reason);
+        Err(SetupError { message, errno }) => {
+            error!("{message}");
+            systemd::Notifier::from_env().status(&message);
+            return exit_code_for(errno);
         }
     };
     let open_files = process::raise_open_files().unwrap_or_else(|error| {

@@ -15,7 +15,7 @@ use crate::cluster::options::Security;
 use crate::config::{Config, LoadedConfig};
 use crate::disk;
 use crate::node::has_cluster;
-use crate::tls::{Tls, Transition};
+use crate::tls::{SetupError, Tls, Transition};
 
 /// A file in the data directory that marks a node as having required TLS. Such a node must not silently become open if
 /// its secret file later goes missing. The file is empty if the node required TLS when it last ran.
@@ -68,7 +68,7 @@ fn secret_path(loaded: &LoadedConfig) -> PathBuf {
 /// # Errors
 /// Returns an error if the configuration does not allow the node to start. The message contains the commands that fix
 /// this.
-pub fn decide(loaded: &LoadedConfig) -> Result<Security, String> {
+pub fn decide(loaded: &LoadedConfig) -> Result<Security, SetupError> {
     let config = &loaded.config;
     let path = secret_path(loaded);
     let secret_file = path.display();
@@ -84,8 +84,13 @@ pub fn decide(loaded: &LoadedConfig) -> Result<Security, String> {
         }
         return Ok(Security::Secured(tls));
     }
+    Ok(without_secret(config, &path)?)
+}
 
-    let quoted = shell::path(secret_path(loaded));
+/// Decides whether the node may start open, given that there is no secret file at `path`.
+fn without_secret(config: &Config, path: &Path) -> Result<Security, String> {
+    let secret_file = path.display();
+    let quoted = shell::path(path);
     let access = Access::read(&config.data_dir);
     let was_secured = config.data_dir.join(MARKER).exists() || access == Some(Access::Tls);
     // With a new secret, the other nodes and all clients would refuse this node.
@@ -149,7 +154,7 @@ pub fn decide(loaded: &LoadedConfig) -> Result<Security, String> {
 /// # Errors
 /// Returns an error if the node can't start. The message contains the commands that fix this.
 pub fn check(loaded: &LoadedConfig) -> Result<Vec<String>, String> {
-    let security = decide(loaded)?;
+    let security = decide(loaded).map_err(|error| error.message)?;
     let file = secret_path(loaded);
     // Root can read every file, but the packaged service runs as another user.
     if rustix::process::geteuid().is_root() && !can_group_read(&file) {
@@ -270,7 +275,7 @@ mod tests {
         /// Starts a node with these lines in its configuration.
         fn start(&self, lines: &str) -> Result<Security, String> {
             let loaded = self.load(lines);
-            let security = decide(&loaded)?;
+            let security = decide(&loaded).map_err(|error| error.message)?;
             record(&loaded.config, &security).map(|()| security)
         }
 

@@ -17,7 +17,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, ConfigBuilder, NamedGroup, RootCertStore, ServerConfig};
 
-use super::CertificateFiles;
+use super::{CertificateFiles, SetupError};
 
 pub(super) const DAY_SECONDS: u64 = 24 * 60 * 60;
 
@@ -180,8 +180,11 @@ fn expiry(certificate: &CertificateDer<'_>, roots: Arc<RootCertStore>) -> Option
 }
 
 /// Reads the secret file. Returns `None` if it does not exist.
-pub(super) fn read_secrets(path: &Path) -> Result<Option<Vec<Secret>>, String> {
-    secret::read(path).map_err(|invalid| format!("security.secret_file = \"{}\": {invalid}", path.display()))
+pub(super) fn read_secrets(path: &Path) -> Result<Option<Vec<Secret>>, SetupError> {
+    secret::read(path).map_err(|invalid| SetupError {
+        message: format!("security.secret_file = \"{}\": {invalid}", path.display()),
+        errno: invalid.errno,
+    })
 }
 
 /// Reads the certificate that the node presents to clients. Returns `None` if the node issues its own.

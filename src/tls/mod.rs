@@ -78,6 +78,20 @@ pub enum Transition {
     Dial,
 }
 
+/// Why the security settings or the secret file can't be used.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SetupError {
+    pub message: String,
+    /// The errno, if the operating system could not read the secret file.
+    pub errno: Option<i32>,
+}
+
+impl From<String> for SetupError {
+    fn from(message: String) -> SetupError {
+        SetupError { message, errno: None }
+    }
+}
+
 /// The certificates and TLS configurations of a node.
 pub struct Tls {
     settings: Settings,
@@ -120,7 +134,7 @@ impl Tls {
     ///
     /// # Errors
     /// Returns an error if the secret file can't be used. It names the file and the reason, and says how to fix it.
-    pub fn new(settings: Settings) -> Result<Option<Arc<Tls>>, String> {
+    pub fn new(settings: Settings) -> Result<Option<Arc<Tls>>, SetupError> {
         let Some(secrets) = configs::read_secrets(&settings.secret_file)? else { return Ok(None) };
         // If the certificate in `tls.cert_file` can't be used, the node issues its own. This does not affect other
         // nodes.
@@ -229,7 +243,9 @@ impl Tls {
         let refused =
             |why: &str| format!("security.secret_file = \"{}\": {why}", self.settings.secret_file.display());
         let file = self.settings.secret_file.clone();
-        let read = self.secret_reads.run(timeout, move || configs::read_secrets(&file));
+        let read = self
+            .secret_reads
+            .run(timeout, move || configs::read_secrets(&file).map_err(|error| error.message));
         let why = match read.map_err(|why| refused(&format!("{why}; a restart would wait for it")))?? {
             Some(secrets) if secrets.iter().any(|secret| running.contains(secret)) => return Ok(secrets),
             Some(_) => {

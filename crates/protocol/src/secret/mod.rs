@@ -64,6 +64,8 @@ pub struct Invalid {
     pub message: String,
     /// How to fix it.
     pub hint: String,
+    /// The errno, if the operating system could not read the file.
+    pub errno: Option<i32>,
 }
 
 impl fmt::Display for Invalid {
@@ -75,7 +77,7 @@ impl fmt::Display for Invalid {
 impl std::error::Error for Invalid {}
 
 fn invalid(message: impl Into<String>, hint: impl Into<String>) -> Invalid {
-    Invalid { message: message.into(), hint: hint.into() }
+    Invalid { message: message.into(), hint: hint.into(), errno: None }
 }
 
 /// Creates the file at `path` with a new secret.
@@ -188,7 +190,7 @@ fn unreadable(path: &Path, error: &io::Error) -> Invalid {
         ErrorKind::InvalidInput => "specify a secret file".to_string(),
         _ => "copy it from another node".to_string(),
     };
-    invalid(format!("can't be read: {error}"), hint)
+    Invalid { message: format!("can't be read: {error}"), hint, errno: error.raw_os_error() }
 }
 
 /// Parses the content of a secret file. Returns at least one secret.
