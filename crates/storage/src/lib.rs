@@ -362,7 +362,12 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
 
     /// Deletes all keys in the range. This is not necessarily atomic: if a crash interrupts the call, some of the keys
     /// may remain until the call is repeated.
-    fn delete_range(&self, range: KeyRange) -> Result<()>;
+    fn delete_range(&self, range: KeyRange) -> Result<()> {
+        for chunk in chunks(self, range) {
+            self.apply(Batch { writes: chunk?.into_iter().map(|(key, _)| Write::Delete(key)).collect() })?;
+        }
+        Ok(())
+    }
 
     /// Returns the size of the pieces that suit [`Engine::load`].
     fn load_bytes(&self) -> usize {
@@ -439,37 +444,42 @@ pub trait View: Send {
     }
 }
 
-/// Maximum number of keys that [`delete_by_batches`] deletes per batch. The limit is low enough not to strain the
+/// Maximum number of records in each of the [`chunks`], and so in a batch. The limit is low enough not to strain the
 /// engine's log and write buffer, and high enough to make the fixed cost of a batch negligible.
-const DELETE_BATCH_KEYS: usize = 1024;
+const CHUNK_RECORDS: usize = 1024;
 
-/// Maximum total size of the records that [`delete_by_batches`] deletes per batch. The size matters because sled
-/// rewrites all pages that contained the records.
-const DELETE_BATCH_BYTES: usize = 256 * 1024;
+/// Maximum total size of the records in a chunk. The size matters because sled rewrites all pages that contained
+/// deleted records.
+const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Implements [`Engine::delete_range`] for engines without native range deletion. Each batch is read from a new view,
-/// because an old view would keep deleted records alive and scan them again.
-fn delete_by_batches(engine: &dyn Engine, range: KeyRange) -> Result<()> {
-    let (mut low, high) = range;
-    loop {
-        let view = engine.view()?;
-        let mut batch = Batch::default();
-        let mut bytes = 0;
-        for pair in view.scan((low.clone(), high.clone()), Order::Ascending).take(DELETE_BATCH_KEYS) {
-            let (key, value) = pair?;
-            bytes += key.len() + value.len();
-            batch.delete(key);
-            if bytes >= DELETE_BATCH_BYTES {
-                break;
-            }
+/// Reads a range in chunks, none of which is empty, and ends after an error. Each chunk comes from a new view, because
+/// an old view would keep deleted records alive and scan them again.
+pub fn chunks<E: Engine + ?Sized>(engine: &E, range: KeyRange) -> impl Iterator<Item = Result<Vec<Pair>>> {
+    let mut rest = Some(range);
+    std::iter::from_fn(move || {
+        let (low, high) = rest.take()?;
+        let chunk = first_chunk(engine, (low, high.clone()));
+        if let Ok(pairs) = &chunk {
+            let (last, _) = pairs.last()?;
+            rest = Some((Bound::Excluded(last.clone()), high));
         }
-        drop(view);
-        match batch.writes.last() {
-            Some(last) => low = Bound::Excluded(last.key().clone()),
-            None => return Ok(()),
+        Some(chunk)
+    })
+}
+
+fn first_chunk<E: Engine + ?Sized>(engine: &E, range: KeyRange) -> Result<Vec<Pair>> {
+    let view = engine.view()?;
+    let mut pairs = Vec::new();
+    let mut bytes = 0;
+    for pair in view.scan(range, Order::Ascending).take(CHUNK_RECORDS) {
+        let (key, value) = pair?;
+        bytes += key.len() + value.len();
+        pairs.push((key, value));
+        if bytes >= CHUNK_BYTES {
+            break;
         }
-        engine.apply(batch)?;
     }
+    Ok(pairs)
 }
 
 impl fmt::Display for Kind {
@@ -484,14 +494,6 @@ impl fmt::Display for Kind {
 
 /// Returns the range of all keys that start with `prefix`.
 pub fn prefix_range(prefix: &[u8]) -> KeyRange {
-    let start = Bound::Included(Bytes::copy_from_slice(prefix));
-    // To get the exclusive end of the range, cut the prefix after its last byte below 0xFF, and increment that byte.
-    match prefix.iter().rposition(|&byte| byte != 0xFF) {
-        Some(last) => {
-            let mut end = prefix[..=last].to_vec();
-            end[last] += 1;
-            (start, Bound::Excluded(end.into()))
-        }
-        None => (start, Bound::Unbounded),
-    }
+    let end = rushkv_protocol::prefix_end(prefix).map_or(Bound::Unbounded, Bound::Excluded);
+    (Bound::Included(Bytes::copy_from_slice(prefix)), end)
 }

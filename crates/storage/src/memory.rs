@@ -9,8 +9,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use super::{
-    Engine, KeyRange, Kind, Order, Pair, Result, Sizes, View, Write, check_keys, closed_error,
-    delete_by_batches, is_empty_range,
+    Engine, KeyRange, Kind, Order, Pair, Result, Sizes, View, Write, check_keys, closed_error, is_empty_range,
 };
 
 type Map = BTreeMap<Bytes, Bytes>;
@@ -59,10 +58,6 @@ impl Engine for Memory {
 
     fn view(&self) -> Result<Box<dyn View>> {
         Ok(Box::new(MemoryView { map: self.map()?, engine: Memory(self.0.clone()) }))
-    }
-
-    fn delete_range(&self, range: KeyRange) -> Result<()> {
-        delete_by_batches(self, range)
     }
 
     fn checkpoint(&self) -> Result<()> {

@@ -20,7 +20,7 @@ use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
 use super::read_time::ReadTime;
-use super::{Batch, Effort, Engine, KeyRange, Kind, Obstacle, Result, Sizes, View, Write};
+use super::{Batch, Effort, Engine, Kind, Obstacle, Result, Sizes, View, Write};
 
 /// Maximum size of a cached value. For larger values, a cache would save little, because most of the time is spent on
 /// reading the value and not on finding it.
@@ -191,10 +191,6 @@ impl<E: Engine> Engine for CachedEngine<E> {
         self.engine.long_view_of(prefix)
     }
 
-    fn delete_range(&self, range: KeyRange) -> Result<()> {
-        super::delete_by_batches(self, range)
-    }
-
     fn load_bytes(&self) -> usize {
         self.engine.load_bytes()
     }
@@ -324,9 +320,6 @@ mod tests {
         }
         fn view(&self) -> Result<Box<dyn View>> {
             self.engine.view()
-        }
-        fn delete_range(&self, range: KeyRange) -> Result<()> {
-            self.engine.delete_range(range)
         }
         fn checkpoint(&self) -> Result<()> {
             Ok(())

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{Batch, Effort, Engine, KeyRange, Kind, Obstacle, Result, Sizes, View, Write};
+use super::{Batch, Effort, Engine, Kind, Obstacle, Result, Sizes, View, Write};
 
 /// A call that has not returned yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -157,11 +157,6 @@ impl<E: Engine> Engine for MonitoredEngine<E> {
         self.engine.long_view_of(prefix)
     }
 
-    /// Deletes in batches, like the engines do. This way, each batch is listed as a separate call.
-    fn delete_range(&self, range: KeyRange) -> Result<()> {
-        super::delete_by_batches(self, range)
-    }
-
     fn load_bytes(&self) -> usize {
         self.engine.load_bytes()
     }
@@ -250,9 +245,6 @@ mod tests {
         }
         fn view(&self) -> Result<Box<dyn View>> {
             self.0.view()
-        }
-        fn delete_range(&self, range: KeyRange) -> Result<()> {
-            self.0.delete_range(range)
         }
         fn checkpoint(&self) -> Result<()> {
             panic!("sled panics, too")

@@ -154,10 +154,6 @@ impl Engine for Damaged {
         Ok(Box::new(CorruptedView { inner: self.inner.view()?, kind, range }))
     }
 
-    fn delete_range(&self, range: KeyRange) -> Result<()> {
-        super::delete_by_batches(self, range)
-    }
-
     fn checkpoint(&self) -> Result<()> {
         self.inner.checkpoint()
     }

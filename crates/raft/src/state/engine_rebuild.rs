@@ -12,16 +12,12 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use rushkv_base::types::{GroupId, LogKey};
-use rushkv_storage::{self as storage, Batch, Engine, Error, KeyRange, Order};
+use rushkv_storage::{self as storage, Batch, Engine, Error, KeyRange};
 
 use super::gc;
 use super::keyspace::{DATA, prefix, whole};
 use super::replica_store::{InitialState, StoreError, damage_key, initial_states, membership_key};
 use crate::codec::decode_stored_membership;
-
-/// Size limits for a chunk. Each chunk is read from one view and written in one batch.
-const CHUNK_BYTES: usize = 256 * 1024;
-const CHUNK_RECORDS: usize = 1024;
 
 /// The result of a rebuild.
 #[derive(Debug, Default)]
@@ -40,7 +36,8 @@ pub fn is_due(engine: &dyn Engine, is_suspect: bool) -> Result<Option<String>, S
     if !is_suspect {
         return Ok(None);
     }
-    match for_each_chunk(engine, (Bound::Unbounded, Bound::Unbounded), &mut |_| Ok(()))? {
+    let all = (Bound::Unbounded, Bound::Unbounded);
+    match storage::chunks(engine, all).try_for_each(|chunk| chunk.map(drop)) {
         Err(error @ Error::Corrupt { .. }) => Ok(Some(error.to_string())),
         read => Ok(read.map(|()| None)?),
     }
@@ -110,7 +107,11 @@ fn can_be_rebuilt(engine: &dyn Engine, key: LogKey, initial: &InitialState) -> R
 /// Copies a range and returns the number of copied records. An inner error means that `old` could not be read.
 fn copy(old: &dyn Engine, new: &dyn Engine, range: KeyRange) -> Result<storage::Result<u64>, StoreError> {
     let mut records = 0;
-    let copied = for_each_chunk(old, range, &mut |pairs| {
+    for chunk in storage::chunks(old, range) {
+        let pairs = match chunk {
+            Ok(pairs) => pairs,
+            Err(error) => return Ok(Err(error)),
+        };
         let mut batch = Batch::default();
         for (key, value) in pairs {
             // Skip notes about unused keyspaces, because the new engine does not contain these keyspaces.
@@ -119,44 +120,9 @@ fn copy(old: &dyn Engine, new: &dyn Engine, range: KeyRange) -> Result<storage::
                 records += 1;
             }
         }
-        Ok(new.apply(batch)?)
-    });
-    Ok(copied?.map(|()| records))
-}
-
-/// Calls `each` for every chunk of a range. Each chunk is read from a new view, which is safe because nothing else
-/// writes to the engine. An inner error means that the engine could not be read.
-fn for_each_chunk(
-    engine: &dyn Engine,
-    (mut low, high): KeyRange,
-    each: &mut dyn FnMut(Vec<storage::Pair>) -> Result<(), StoreError>,
-) -> Result<storage::Result<()>, StoreError> {
-    loop {
-        let pairs = match chunk(engine, (low, high.clone())) {
-            Ok(pairs) => pairs,
-            Err(error) => return Ok(Err(error)),
-        };
-        match pairs.last() {
-            Some((key, _)) => low = Bound::Excluded(key.clone()),
-            None => return Ok(Ok(())),
-        }
-        each(pairs)?;
+        new.apply(batch)?;
     }
-}
-
-fn chunk(engine: &dyn Engine, range: KeyRange) -> storage::Result<Vec<storage::Pair>> {
-    let view = engine.view()?;
-    let mut pairs = Vec::new();
-    let mut bytes = 0;
-    for pair in view.scan(range, Order::Ascending).take(CHUNK_RECORDS) {
-        let (key, value) = pair?;
-        bytes += key.len() + value.len();
-        pairs.push((key, value));
-        if bytes >= CHUNK_BYTES {
-            break;
-        }
-    }
-    Ok(pairs)
+    Ok(Ok(records))
 }
 
 #[cfg(test)]

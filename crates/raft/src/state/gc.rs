@@ -8,7 +8,6 @@
 //! to delete the keyspace. After a few unfinished attempts, the keyspace is abandoned.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use rushkv_storage::{self as storage, Batch, Engine, Error, Order};
@@ -17,10 +16,6 @@ use super::keyspace::{KeyspaceId, next_keyspace, prefix, whole};
 
 /// First byte of a note's key. A note marks an unused keyspace that may be corrupted.
 const NOTE: u8 = b'u';
-
-/// Size limits for a chunk. Each chunk is read from one view.
-const READ_BYTES: usize = 256 * 1024;
-const READ_RECORDS: usize = 1024;
 
 /// A keyspace is abandoned after this many unfinished attempts to delete it at startup.
 const ATTEMPTS_MAX: u8 = 2;
@@ -96,23 +91,7 @@ pub(super) fn delete(engine: &dyn Engine, keyspace: KeyspaceId) -> storage::Resu
 /// Reads a whole keyspace to check that it is readable. Uses many short-lived views, because a long-lived one is expensive
 /// while other tasks write to the engine.
 fn read_all(engine: &dyn Engine, keyspace: KeyspaceId) -> storage::Result<()> {
-    let (mut low, high) = whole(keyspace);
-    loop {
-        let view = engine.view()?;
-        let (mut last, mut bytes) = (None, 0);
-        for pair in view.scan((low, high.clone()), Order::Ascending).take(READ_RECORDS) {
-            let (key, value) = pair?;
-            bytes += key.len() + value.len();
-            last = Some(key);
-            if bytes >= READ_BYTES {
-                break;
-            }
-        }
-        match last {
-            Some(key) => low = Bound::Excluded(key),
-            None => return Ok(()),
-        }
-    }
+    storage::chunks(engine, whole(keyspace)).try_for_each(|chunk| chunk.map(drop))
 }
 
 /// Deletes every keyspace that is not in `used`. Such keyspaces have a note or were left behind by an interrupted snapshot

@@ -49,8 +49,8 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::durable_mark::DurableMark;
 use super::{
-    Effort, Engine, Error, KeyRange, Kind, Obstacle, Options, Result, Sizes, View, Write, check_keys,
-    closed_error, corruption_marker, delete_by_batches, engine_dir,
+    Effort, Engine, Error, Kind, Obstacle, Options, Result, Sizes, View, Write, check_keys, closed_error,
+    corruption_marker, engine_dir,
 };
 use encoding::{DELETED, EMPTY, encode_key, encode_value};
 use internals::Lsm;
@@ -466,10 +466,6 @@ impl Engine for Fjall {
 
     fn long_view_of(&self, prefix: Bytes) -> Result<Box<dyn View>> {
         Ok(Box::new(LongView::open(self.handle.clone(), &prefix)?))
-    }
-
-    fn delete_range(&self, range: KeyRange) -> Result<()> {
-        delete_by_batches(self, range)
     }
 
     fn load_bytes(&self) -> usize {

@@ -68,8 +68,8 @@ use sled::{Db, Error as SledError, IVec};
 use super::durable_mark::DurableMark;
 use super::preimages::{Preimages, ViewId};
 use super::{
-    Effort, Engine, Error, KeyRange, Kind, Obstacle, Options, Result, Sizes, View, Write, check_keys,
-    closed_error, corruption_marker, delete_by_batches, engine_dir,
+    Effort, Engine, Error, Kind, Obstacle, Options, Result, Sizes, View, Write, check_keys, closed_error,
+    corruption_marker, engine_dir,
 };
 use buffer::Buffer;
 pub(super) use failed_batch::FailedBatch;
@@ -316,10 +316,6 @@ impl Engine for Sled {
         state.db()?;
         let view_id = state.preimages.open_view(prefix);
         Ok(Box::new(SledView { shared: self.shared.clone(), view_id }))
-    }
-
-    fn delete_range(&self, range: KeyRange) -> Result<()> {
-        delete_by_batches(self, range)
     }
 
     fn checkpoint(&self) -> Result<()> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rushkv_base::types::{LogId, ReplicaId};
 use rushkv_storage::testing::Damaged;
-use rushkv_storage::{Kind, Options};
+use rushkv_storage::{Kind, Options, Order};
 
 use super::*;
 use crate::Store;
