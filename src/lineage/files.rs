@@ -36,10 +36,7 @@ pub(super) type Sightings = BTreeMap<u32, Sighting>;
 
 /// Deletes the lineage and the doubts of a stopped node whose replicas a recovery has chosen for a new cluster.
 pub fn forget(dir: &Path) -> io::Result<()> {
-    match std::fs::remove_file(dir.join(LINEAGE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| crate::disk::sync_dir(dir)),
-    }
+    crate::disk::remove_file(&dir.join(LINEAGE))
 }
 
 pub(super) fn encode_lineage(stored: &Stored) -> Vec<u8> {

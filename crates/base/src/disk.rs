@@ -161,8 +161,26 @@ pub fn write_atomic(path: &Path, content: &[u8]) -> io::Result<()> {
     sync_dir(parent(path))
 }
 
+/// Turns a "not found" error into `None`.
+pub fn ignore_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Removes a directory and its contents, if it exists. The removal is not durable until its parent is synced.
+pub fn remove_dir(dir: &Path) -> io::Result<()> {
+    ignore_missing(fs::remove_dir_all(dir)).map(drop)
+}
+
+/// Removes a file durably, if it exists.
+pub fn remove_file(path: &Path) -> io::Result<()> {
+    ignore_missing(fs::remove_file(path))?.map_or(Ok(()), |()| sync_dir(parent(path)))
+}
+
 /// Returns the directory that contains `path`, or `.` if `path` is a bare file name.
-fn parent(path: &Path) -> &Path {
+pub fn parent(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 

@@ -11,8 +11,9 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use rushkv_base::crash_point;
+use rushkv_base::disk::{self, ignore_missing, remove_dir};
 use rushkv_base::hint::START_OVER;
-use rushkv_base::{crash_point, disk};
 use rustix::fs::{FlockOperation, flock, statvfs};
 
 use super::{Error, Kind, Options, Result, engine_dir};
@@ -239,11 +240,7 @@ impl DataDir {
     /// Returns true if the last process that used the directory stopped cleanly, or if the directory is new. Durably
     /// removes the marker for a clean stop, so that a later crash is detected. Call this once, before the engine is opened.
     pub fn take_clean_stop(&self) -> Result<bool> {
-        let taken = match fs::remove_file(self.path.join(CLEAN)) {
-            Ok(()) => Ok(true),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(error),
-        };
+        let taken = ignore_missing(fs::remove_file(self.path.join(CLEAN))).map(|removed| removed.is_some());
         // Fsync the directory even if the file was missing: the process that removed it may have been killed before the
         // fsync.
         let taken = taken.and_then(|taken| disk::sync_dir(&self.path).map(|()| taken));
@@ -480,12 +477,8 @@ impl Context<'_> {
             remove_dir(&self.path.join(part)).map_err(|error| self.io(&format!("removing {part}"), error))?;
         }
         for file in OTHER_FILES {
-            match fs::remove_file(self.path.join(file)) {
-                Err(error) if error.kind() != ErrorKind::NotFound => {
-                    return Err(self.io(&format!("removing {file}"), error));
-                }
-                _ => {}
-            }
+            ignore_missing(fs::remove_file(self.path.join(file)))
+                .map_err(|error| self.io(&format!("removing {file}"), error))?;
         }
         disk::sync_dir(self.path).map_err(|error| self.io("syncing it", error))
     }
@@ -530,10 +523,9 @@ impl Context<'_> {
             )));
         }
         // `CREATING` still exists if the creation was interrupted in its last step.
-        match fs::remove_file(self.path.join(CREATING)) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(self.io("removing CREATING", error)),
-            _ => Ok((format.version, disk_id)),
-        }
+        ignore_missing(fs::remove_file(self.path.join(CREATING)))
+            .map_err(|error| self.io("removing CREATING", error))?;
+        Ok((format.version, disk_id))
     }
 }
 
@@ -547,14 +539,6 @@ fn move_files<'a>(from: &Path, to: &Path, names: impl IntoIterator<Item = &'a st
     disk::sync_dir(to).and_then(|()| disk::sync_dir(from))
 }
 
-/// Removes a directory and its contents, if it exists.
-fn remove_dir(dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
 fn foreign_files_message(found: &str) -> String {
     format!(
         "is not empty and was not created by rushkv: it holds {found}; choose an empty or new directory as \
@@ -563,12 +547,8 @@ fn foreign_files_message(found: &str) -> String {
 }
 
 fn read(path: &Path) -> io::Result<Option<String>> {
-    match fs::read(path) {
-        // If the text is not valid UTF-8, its checksum will not match later.
-        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
+    // If the text is not valid UTF-8, its checksum will not match later.
+    Ok(ignore_missing(fs::read(path))?.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 #[cfg(test)]

@@ -5,6 +5,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use rushkv_base::disk::ignore_missing;
+
 /// Fsyncs every file below `dir`, then the directories that contain them, innermost first. Files for which `skip`
 /// returns true are not fsynced.
 ///
@@ -52,13 +54,4 @@ pub(super) fn files(dir: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
         }
     }
     Ok(found)
-}
-
-/// Turns a "not found" error into `None`.
-fn ignore_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Ok(value) => Ok(Some(value)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
 }

@@ -123,7 +123,7 @@ pub async fn apply(plan: &Plan, dir: &Path, copy: &Path) -> Result<Applied, Stri
         }
         None => {
             copy::check(dir, copy)?;
-            let now = super::Report { id: report.id.clone(), ..inspect(dir, copy::parent(copy)).await? };
+            let now = super::Report { id: report.id.clone(), ..inspect(dir, disk::parent(copy)).await? };
             // If the recovered cluster is already running, it is too late for a new plan.
             let is_late = FENCE.read(dir)?.is_some_and(|fence| fence.other_cluster_id == plan.new_cluster_id);
             if now != *report && !is_late {

@@ -15,7 +15,7 @@ pub(super) fn check(dir: &Path, copy: &Path) -> Result<(), String> {
     if copy.exists() {
         return Err(format!("{} exists: choose another path for the copy (--backup)", copy.display()));
     }
-    let parent = parent(copy);
+    let parent = disk::parent(copy);
     let inside = parent.canonicalize().map_err(|error| at(parent, error))?;
     if inside.starts_with(dir.canonicalize().map_err(|error| at(dir, error))?) {
         return Err(format!(
@@ -49,13 +49,13 @@ pub(super) fn copy(dir: &Path, copy: &Path, without: &str) -> Result<(), String>
     let mut partial = copy.as_os_str().to_os_string();
     partial.push(".partial");
     let partial = PathBuf::from(partial);
-    let copied = remove(&partial).and_then(|()| copy_tree(dir, &partial, without)).and_then(|()| {
+    let copied = disk::remove_dir(&partial).and_then(|()| copy_tree(dir, &partial, without)).and_then(|()| {
         fs::rename(&partial, copy)?;
-        disk::sync_dir(parent(copy))
+        disk::sync_dir(disk::parent(copy))
     });
     copied.map_err(|error| {
         // Ignore errors here, because the original error is more useful.
-        let _ = remove(&partial);
+        let _ = disk::remove_dir(&partial);
         format!("{}: {error}; choose another path for the copy (--backup)", copy.display())
     })
 }
@@ -103,20 +103,9 @@ impl Temporary {
 
 impl Drop for Temporary {
     fn drop(&mut self) {
-        if let Err(error) = remove(&self.0) {
+        if let Err(error) = disk::remove_dir(&self.0) {
             eprintln!("can't delete the temporary copy {}: {error}", self.0.display());
         }
-    }
-}
-
-pub(super) fn parent(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-fn remove(dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
     }
 }
 

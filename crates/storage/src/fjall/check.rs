@@ -6,10 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Buf as _;
+use rushkv_base::disk::ignore_missing;
 
 use super::internals::{Stored, StoredValue, TableFile, is_intact_block, keyspace_in_catalog};
 use super::journal::{self, Item};
@@ -68,10 +69,7 @@ pub(super) fn keyspace_dirs(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
 
 /// Returns the entries of a directory whose names are numbers. A missing directory has none.
 pub(super) fn numbered_files(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        entries => entries?,
-    };
+    let Some(entries) = ignore_missing(fs::read_dir(dir))? else { return Ok(BTreeMap::new()) };
     let mut found = BTreeMap::new();
     for entry in entries {
         let entry = entry?;

@@ -30,6 +30,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 
 use bytes::Buf as _;
 use rushkv_base::disk;
+use rushkv_base::disk::ignore_missing;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::version::invalid;
@@ -201,10 +202,7 @@ pub(super) fn journals(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
 
 /// Returns `None` if the journal has no batch, or if fjall has just deleted it.
 pub(super) fn first_sequence_number(path: &Path) -> io::Result<Option<u64>> {
-    let mut file = match File::open(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        file => file?,
-    };
+    let Some(mut file) = ignore_missing(File::open(path))? else { return Ok(None) };
     let Some([START, _, _, _, _, number @ ..]) = read_array::<13>(&mut file)? else { return Ok(None) };
     Ok(Some(u64::from_le_bytes(number)))
 }

@@ -8,10 +8,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _};
+use rushkv_base::disk::ignore_missing;
 
 use super::journal;
 use super::version::invalid;
@@ -53,10 +54,7 @@ pub(super) fn check(dir: &Path) -> io::Result<()> {
 }
 
 fn read(dir: &Path) -> io::Result<Starts> {
-    let file = match fs::read(dir.join(FILE)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        file => file?,
-    };
+    let file = ignore_missing(fs::read(dir.join(FILE)))?.unwrap_or_default();
     let Some((content, checksum)) = file.split_last_chunk() else { return Ok(Starts::new()) };
     if crc32c::crc32c(content) != u32::from_le_bytes(*checksum) {
         return Ok(Starts::new());

@@ -17,6 +17,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use rushkv_base::disk::ignore_missing;
 use rushkv_base::version::{FIRST_VERSION, VERSION_3};
 
 use super::io_error;
@@ -100,10 +101,7 @@ impl ValueFile {
 
     /// Returns the length of the file in `dir`, including its holes, or 0 if there is none.
     pub fn length_in(dir: &Path) -> io::Result<u64> {
-        match std::fs::metadata(dir.join(FILE)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
-            metadata => Ok(metadata?.len()),
-        }
+        Ok(ignore_missing(std::fs::metadata(dir.join(FILE)))?.map_or(0, |metadata| metadata.len()))
     }
 
     pub fn set_cluster_version(&self, version: u32) {

@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use rushkv_base::disk::ignore_missing;
+
 use super::format::{SEGMENT_HEADER_BYTES, Salt, SegmentHeader};
 use super::fs::{File, Fs};
 use super::metrics::Metrics;
@@ -60,10 +62,8 @@ pub(super) fn segment_name(segment: u64) -> String {
 
 /// Returns whether a directory has a segment. A log that was ever opened has at least one.
 pub fn exists(dir: &Path) -> io::Result<bool> {
-    match super::fs::Disk.list(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        names => Ok(names?.iter().any(|name| name.ends_with(SEGMENT_SUFFIX))),
-    }
+    let names = ignore_missing(super::fs::Disk.list(dir))?.unwrap_or_default();
+    Ok(names.iter().any(|name| name.ends_with(SEGMENT_SUFFIX)))
 }
 
 /// The type of a file in the log's directory, derived from its name.
@@ -287,11 +287,8 @@ impl Segments {
         if let Some(at) = self.spares.iter().position(|spare| spare.path == path) {
             self.spares.remove(at);
         }
-        match self.progress.disk_call(|| self.fs.remove(&path)) {
-            Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(io_failure("remove", &path, error)),
-        }
+        let removed = self.progress.disk_call(|| self.fs.remove(&path));
+        ignore_missing(removed).map_err(|error| io_failure("remove", &path, error))?;
         let created = self.progress.disk_call(|| self.fs.create(&path));
         created.map_err(|error| io_failure("create", &path, error))
     }

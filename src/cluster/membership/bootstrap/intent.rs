@@ -52,11 +52,7 @@ impl<M: prost::Message + Default> IntentFile<M> {
     /// Deletes the file durably, if it exists.
     pub fn remove(&self, dir: &Path) -> Result<(), String> {
         let path = self.path(dir);
-        match std::fs::remove_file(&path) {
-            Ok(()) => disk::sync_dir(dir).map_err(|error| format!("{}: {error}", dir.display())),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(format!("{}: {error}", path.display())),
-        }
+        disk::remove_file(&path).map_err(|error| format!("{}: {error}", path.display()))
     }
 
     fn path(&self, dir: &Path) -> PathBuf {
