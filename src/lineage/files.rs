@@ -7,7 +7,7 @@ use std::path::Path;
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::greeting::{Runs, Sighting};
-use crate::codec;
+use crate::codec::{self, verified, with_checksum};
 use crate::raft::StoredDoubts;
 use crate::types::NodeId;
 
@@ -40,7 +40,7 @@ pub fn forget(dir: &Path) -> io::Result<()> {
 }
 
 pub(super) fn encode_lineage(stored: &Stored) -> Vec<u8> {
-    with_checksum(codec::encode(stored).to_vec())
+    with_checksum(codec::encode(stored))
 }
 
 pub(super) fn decode_lineage(content: &[u8]) -> Option<Stored> {
@@ -62,14 +62,4 @@ pub(super) fn decode_sightings(content: &[u8]) -> Sightings {
         .chunks(SLOT_BYTES)
         .filter_map(|slot| <(u32, Sighting)>::deserialize(&mut verified(slot)?).ok())
         .collect()
-}
-
-fn with_checksum(mut body: Vec<u8>) -> Vec<u8> {
-    body.extend(crc32c::crc32c(&body).to_le_bytes());
-    body
-}
-
-fn verified(content: &[u8]) -> Option<&[u8]> {
-    let (body, checksum) = content.split_last_chunk::<CHECKSUM_BYTES>()?;
-    (crc32c::crc32c(body).to_le_bytes() == *checksum).then_some(body)
 }

@@ -41,6 +41,19 @@ pub fn decode<T: BorshDeserialize>(what: &'static str, bytes: &[u8]) -> Result<T
     borsh::from_slice(bytes).map_err(|error| Malformed::new(what, error.to_string()))
 }
 
+/// Appends the CRC32C of `body` to it.
+pub fn with_checksum(body: impl Into<Vec<u8>>) -> Vec<u8> {
+    let mut content = body.into();
+    content.extend(crc32c::crc32c(&content).to_le_bytes());
+    content
+}
+
+/// Returns the body of the result of [`with_checksum`], or `None` if the checksum is missing or does not match.
+pub fn verified(content: &[u8]) -> Option<&[u8]> {
+    let (body, checksum) = content.split_last_chunk()?;
+    (crc32c::crc32c(body).to_le_bytes() == *checksum).then_some(body)
+}
+
 /// Reads fields from the start of `input`. `what` is the name of the format in error messages.
 #[derive(Debug)]
 pub struct Reader {

@@ -9,6 +9,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use rushkv_base::codec::{verified, with_checksum};
+
 const MARK: &str = "checkpoint.rushkv";
 
 /// Returns whether the engine in `dir` has a mark. Without one, damage at the end of its log looks like a torn write.
@@ -35,14 +37,10 @@ impl DurableMark {
             }
             read => read?,
         }
-        let [number @ .., c0, c1, c2, c3] = bytes;
-        let is_whole = crc32c::crc32c(&number) == u32::from_le_bytes([c0, c1, c2, c3]);
-        Ok(if is_whole { u64::from_le_bytes(number) } else { 0 })
+        Ok(verified(&bytes).and_then(|number| number.try_into().ok()).map_or(0, u64::from_le_bytes))
     }
 
     pub fn write(&self, number: u64) -> io::Result<()> {
-        let number = number.to_le_bytes();
-        let checksum = crc32c::crc32c(&number).to_le_bytes();
-        self.0.write_all_at(&[&number[..], &checksum].concat(), 0)
+        self.0.write_all_at(&with_checksum(number.to_le_bytes()), 0)
     }
 }

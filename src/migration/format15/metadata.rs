@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::rewriter::Rewriter;
+use crate::codec::{verified, with_checksum};
 use crate::hint::START_OVER;
 use crate::meta::{
     self, AuditEntry, BackupCommand, Command, CreationState, Holders, JoinTarget, MemberState, Move,
@@ -136,11 +137,8 @@ fn has_unknown_effect(command: &Command, before: &State, after: &State) -> bool 
 }
 
 pub(super) fn convert_state(stored: &[u8]) -> io::Result<Bytes> {
-    let intact = stored.split_last_chunk().filter(|(body, sum)| crc32c::crc32c(body).to_le_bytes() == **sum);
-    let (body, _) = intact.ok_or_else(|| io::Error::other("checksum mismatch"))?;
-    let mut converted = Rewriter::run(body, state)?;
-    converted.extend(crc32c::crc32c(&converted).to_le_bytes());
-    Ok(converted.into())
+    let body = verified(stored).ok_or_else(|| io::Error::other("checksum mismatch"))?;
+    Ok(with_checksum(Rewriter::run(body, state)?).into())
 }
 
 pub(super) fn convert_command(old: &[u8]) -> io::Result<Bytes> {

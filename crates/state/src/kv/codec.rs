@@ -1,7 +1,7 @@
 //! Encoding of records, commands and responses. `docs/internals/formats/engine.md` describes the layout.
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
-use rushkv_base::codec::{Malformed, decode, encode};
+use rushkv_base::codec::{Malformed, decode, encode, verified};
 use rushkv_protocol::Etag;
 
 use super::StateError;
@@ -114,10 +114,7 @@ pub(super) fn decode_value<T>(
         let malformed = Malformed::new("partition", format!("unsupported layout version {version}"));
         // Later layouts end with a checksum of all preceding bytes. If the checksum does not match, the value is
         // corrupted.
-        let is_intact = bytes
-            .split_last_chunk()
-            .is_some_and(|(value, sum)| crc32c::crc32c(value) == u32::from_le_bytes(*sum));
-        return Err(match is_intact {
+        return Err(match verified(&bytes).is_some() {
             true => StateError::Unsupported(malformed),
             false => StateError::Malformed(malformed),
         });

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use borsh::BorshDeserialize;
 use bytes::Bytes;
-use rushkv_base::codec::{Malformed, decode, encode};
+use rushkv_base::codec::{Malformed, decode, encode, verified, with_checksum};
 use rushkv_raft::StateError;
 
 use super::command::{Command, CreateCluster, Response};
@@ -75,8 +75,7 @@ pub(super) fn encode_state(state: &State, revision: u64) -> Bytes {
     if *state.users.last_declared != LastDeclared::default() {
         out.extend(encode(&*state.users.last_declared));
     }
-    out.extend(crc32c::crc32c(&out).to_le_bytes());
-    out.into()
+    with_checksum(out).into()
 }
 
 /// Decodes the state and the log index of the command that produced it.
@@ -85,12 +84,7 @@ pub(super) fn encode_state(state: &State, revision: u64) -> Bytes {
 /// [`StateError::Malformed`] if the checksum does not match. [`StateError::Unsupported`] if it matches but the state
 /// can't be decoded: the state is then intact, and a newer version wrote it.
 pub fn decode_state(bytes: Bytes) -> Result<(State, u64), StateError> {
-    let Some((body, sum)) = bytes.split_last_chunk::<4>() else {
-        return Err(Malformed::new(STATE, "too short").into());
-    };
-    if crc32c::crc32c(body) != u32::from_le_bytes(*sum) {
-        return Err(Malformed::new(STATE, "checksum mismatch").into());
-    }
+    let body = verified(&bytes).ok_or_else(|| Malformed::new(STATE, "checksum mismatch"))?;
     decode_intact(body).map_err(StateError::Unsupported)
 }
 

@@ -9,8 +9,8 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use bytes::{BufMut as _, Bytes, BytesMut};
-use rushkv_base::codec::{Malformed, Reader, Writer as _};
+use bytes::{Bytes, BytesMut};
+use rushkv_base::codec::{Malformed, Reader, Writer as _, verified, with_checksum};
 use rushkv_base::{crash_point, disk};
 
 use super::version_file::{MIGRATING, format_text};
@@ -156,18 +156,13 @@ fn encode(records: &[Pair]) -> Bytes {
         out.write_bytes(key);
         out.write_bytes(value);
     }
-    out.put_u32_le(crc32c::crc32c(&out));
-    out.freeze()
+    with_checksum(out).into()
 }
 
 fn decode(content: Bytes) -> Result<Batch, Malformed> {
     const WHAT: &str = "records of a migration";
-    let mut input = match content.split_last_chunk() {
-        Some((body, sum)) if crc32c::crc32c(body) == u32::from_le_bytes(*sum) => {
-            Reader::new(WHAT, content.slice_ref(body))
-        }
-        _ => return Err(Malformed::new(WHAT, "checksum mismatch")),
-    };
+    let body = verified(&content).ok_or_else(|| Malformed::new(WHAT, "checksum mismatch"))?;
+    let mut input = Reader::new(WHAT, content.slice_ref(body));
     let mut batch = Batch::default();
     while input.remaining() > 0 {
         batch.put(input.bytes()?, input.bytes()?);

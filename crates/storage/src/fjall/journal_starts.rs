@@ -12,6 +12,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _};
+use rushkv_base::codec::{verified, with_checksum};
 use rushkv_base::disk::ignore_missing;
 
 use super::journal;
@@ -55,10 +56,7 @@ pub(super) fn check(dir: &Path) -> io::Result<()> {
 
 fn read(dir: &Path) -> io::Result<Starts> {
     let file = ignore_missing(fs::read(dir.join(FILE)))?.unwrap_or_default();
-    let Some((content, checksum)) = file.split_last_chunk() else { return Ok(Starts::new()) };
-    if crc32c::crc32c(content) != u32::from_le_bytes(*checksum) {
-        return Ok(Starts::new());
-    }
+    let content = verified(&file).unwrap_or_default();
     Ok(content.chunks_exact(16).map(|mut pair| (pair.get_u64_le(), pair.get_u64_le())).collect())
 }
 
@@ -68,6 +66,5 @@ fn write(dir: &Path, starts: &Starts) -> io::Result<()> {
         file.put_u64_le(*number);
         file.put_u64_le(*start);
     }
-    file.put_u32_le(crc32c::crc32c(&file));
-    fs::write(dir.join(FILE), file)
+    fs::write(dir.join(FILE), with_checksum(file))
 }

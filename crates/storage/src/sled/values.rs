@@ -17,6 +17,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use rushkv_base::codec::{verified, with_checksum};
 use rushkv_base::disk::ignore_missing;
 use rushkv_base::version::{FIRST_VERSION, VERSION_3};
 
@@ -48,9 +49,11 @@ pub(super) struct Reference {
 impl Reference {
     /// Returns `None` if sled stores the value itself.
     pub fn decode(stored: &[u8]) -> Option<Reference> {
-        let (body, checksum) = stored.split_last_chunk().filter(|_| stored.len() == REFERENCE_BYTES)?;
-        let mut fields = body.strip_prefix(&MARKER)?;
-        (crc32c::crc32c(body) == u32::from_le_bytes(*checksum)).then(|| Reference {
+        if stored.len() != REFERENCE_BYTES || !stored.starts_with(&MARKER) {
+            return None;
+        }
+        let mut fields = &verified(stored)?[MARKER.len()..];
+        Some(Reference {
             offset: fields.get_u64_le(),
             bytes: fields.get_u32_le(),
             checksum: fields.get_u32_le(),
@@ -62,8 +65,7 @@ impl Reference {
         out.put_u64_le(self.offset);
         out.put_u32_le(self.bytes);
         out.put_u32_le(self.checksum);
-        out.put_u32_le(crc32c::crc32c(&out));
-        out.into()
+        with_checksum(out).into()
     }
 
     pub fn extent(self) -> Range<u64> {

@@ -8,6 +8,7 @@
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 
+use crate::codec::{verified, with_checksum};
 use crate::disk;
 use crate::hint::{START_NEWER, START_OVER};
 use crate::proto::v1;
@@ -42,9 +43,7 @@ impl<M: prost::Message + Default> IntentFile<M> {
 
     /// Writes the file. It is durable when this returns.
     pub fn write(&self, dir: &Path, message: &M) -> Result<(), String> {
-        let mut content = self.magic.to_vec();
-        content.extend_from_slice(&message.encode_to_vec());
-        content.extend_from_slice(&crc32c::crc32c(&content).to_le_bytes());
+        let content = with_checksum([&self.magic[..], &message.encode_to_vec()].concat());
         let path = self.path(dir);
         disk::write_atomic(&path, &content).map_err(|error| format!("{}: {error}", path.display()))
     }
@@ -60,14 +59,12 @@ impl<M: prost::Message + Default> IntentFile<M> {
     }
 
     fn parse(&self, content: &[u8]) -> Result<M, String> {
-        let corrupted = |problem: &str| {
-            format!("{problem}; restore this file from a copy of the data directory, or {START_OVER}")
+        let Some(body) = verified(content) else {
+            let problem = "checksum mismatch: the file was changed or the disk is failing";
+            return Err(format!(
+                "{problem}; restore this file from a copy of the data directory, or {START_OVER}"
+            ));
         };
-        let (body, sum) =
-            content.split_last_chunk::<4>().ok_or_else(|| corrupted("the file is too short"))?;
-        if crc32c::crc32c(body) != u32::from_le_bytes(*sum) {
-            return Err(corrupted("checksum mismatch: the file was changed or the disk is failing"));
-        }
         let body = body.strip_prefix(self.magic.as_slice());
         let body = body.ok_or_else(|| format!("unknown format version; {START_NEWER}"))?;
         M::decode(body).map_err(|error| format!("{error}; {START_NEWER}"))

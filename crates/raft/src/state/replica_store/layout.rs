@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use rushkv_base::codec::{Malformed, Reader, Writer as _};
+use rushkv_base::codec::{Malformed, Reader, Writer as _, verified, with_checksum};
 use rushkv_base::hint::{START_NEWER, START_OVER};
 use rushkv_base::types::{GroupId, LogId, LogKey, ReplicaId};
 
@@ -89,20 +89,15 @@ pub(super) fn encode_checkpoint(progress: &BTreeMap<LogKey, Progress>) -> Bytes 
         put_log_id(&mut out, progress.applied);
         out.write_bytes(&encode_stored_membership(&progress.membership));
     }
-    let sum = crc32c::crc32c(&out);
-    out.put_u32_le(sum);
-    out.freeze()
+    with_checksum(out).into()
 }
 
 pub(super) fn decode_checkpoint(content: &[u8]) -> Result<BTreeMap<LogKey, Progress>, Malformed> {
     let bad = |problem: &str, hint: &str| Malformed::new("checkpoint file", format!("{problem}; {hint}"));
-    let Some((body, sum)) = content.split_last_chunk::<4>() else {
-        return Err(bad("too short", START_OVER));
-    };
-    if crc32c::crc32c(body) != u32::from_le_bytes(*sum) {
+    let Some(body) = verified(content) else {
         let problem = "its checksum does not match: the file was changed or the disk is failing";
         return Err(bad(problem, START_OVER));
-    }
+    };
     let Some(body) = body.strip_prefix(CHECKPOINT_MAGIC.as_slice()) else {
         return Err(bad("unsupported format version", START_NEWER));
     };
