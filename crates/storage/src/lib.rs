@@ -53,8 +53,8 @@ pub use durable_mark::has_durable_mark;
 pub use read_probe::ReadProbe;
 use record_cache::CachedEngine;
 pub use salvage::{Loss, salvage};
+use stall_detection::PROCESS_CALLS;
 pub use stall_detection::{InFlightCall, in_flight_calls};
-use stall_detection::{MonitoredEngine, PROCESS_CALLS};
 
 /// The longest key that an engine accepts, in bytes. fjall stores key lengths in 16 bits, and our key encoding may add
 /// a byte. [`rushkv_base::limits::KEY_BYTES_MAX`] leaves enough room for the prefixes that are added to user keys.
@@ -106,8 +106,7 @@ impl Checked {
 }
 
 fn with_record_cache<E: Engine>(engine: E, options: &Options) -> Arc<dyn Engine> {
-    let engine = CachedEngine::new(engine, options.record_cache_bytes);
-    Arc::new(MonitoredEngine::new(engine, PROCESS_CALLS.clone()))
+    Arc::new(CachedEngine::new(engine, options.record_cache_bytes, PROCESS_CALLS.clone()))
 }
 
 /// The available storage engines. The setting `storage.engine` selects one.

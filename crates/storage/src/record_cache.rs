@@ -9,17 +9,20 @@
 //! Writes update cached records, but do not add records to the cache. Otherwise, installing a snapshot would evict
 //! records that are in use. A record that a client writes is usually cached anyway, because the state machine reads
 //! each record before it writes it.
+//!
+//! Calls that reach the engine can hang, so they are listed for the [watchdog](super::stall_detection).
 
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
 use super::read_time::ReadTime;
+use super::stall_detection::{Calls, Monitor};
 use super::{Batch, Effort, Engine, Kind, Obstacle, Result, Sizes, View, Write};
 
 /// Maximum size of a cached value. For larger values, a cache would save little, because most of the time is spent on
@@ -53,24 +56,20 @@ struct Shard {
     started: Mutex<u32>,
 }
 
-impl Shard {
-    fn lock(&self) -> MutexGuard<'_, u32> {
-        self.started.lock()
-    }
-}
-
 pub(super) struct CachedEngine<E> {
     engine: E,
     records: Cache<Bytes, CachedValue, Weight>,
     hasher: RandomState,
     shards: Box<[Shard]>,
     read_time: ReadTime,
+    monitor: Monitor,
 }
 
 impl<E: Engine> CachedEngine<E> {
-    pub(super) fn new(engine: E, cache_bytes: u64) -> CachedEngine<E> {
+    pub(super) fn new(engine: E, cache_bytes: u64, calls: Calls) -> CachedEngine<E> {
         let records_max = usize::try_from(cache_bytes / (2 * OVERHEAD_BYTES)).unwrap_or(usize::MAX);
         CachedEngine {
+            monitor: Monitor::new(engine.kind(), calls),
             engine,
             records: Cache::with_weighter(records_max, cache_bytes, Weight),
             hasher: RandomState::new(),
@@ -85,7 +84,7 @@ impl<E: Engine> CachedEngine<E> {
 
     fn start_write(&self, key: &[u8]) {
         let shard = self.shard(key);
-        let mut started = shard.lock();
+        let mut started = shard.started.lock();
         *started = started.wrapping_add(1);
         // A thread that sees the engine's new value must also see this increment.
         shard.in_flight.fetch_add(1, Ordering::AcqRel);
@@ -94,7 +93,7 @@ impl<E: Engine> CachedEngine<E> {
     /// Marks a write as finished. `value` is the new value of the record, or `None` if it must not be cached.
     fn finish_write(&self, key: Bytes, value: Option<Bytes>) {
         let shard = self.shard(&key);
-        let _begun = shard.lock();
+        let _begun = shard.started.lock();
         // If other writes in this shard are in flight, they may be to the same key. It is then unknown which one the
         // engine applied last.
         let is_only_write = shard.in_flight.load(Ordering::Acquire) == 1;
@@ -132,14 +131,16 @@ impl<E: Engine> Engine for CachedEngine<E> {
         if let Some(found) = self.cached(key) {
             return Ok(found);
         }
+        // Only a read from the disk can hang, and the list would slow down the others.
+        let _call = self.monitor.short_call("reading a record");
         let shard = self.shard(key);
         let started = {
-            let started = shard.lock();
+            let started = shard.started.lock();
             (shard.in_flight.load(Ordering::Acquire) == 0).then_some(*started)
         };
         let found = self.read_time.measure(|| self.engine.get(key))?;
         if let Some(before) = started {
-            let started = shard.lock();
+            let started = shard.started.lock();
             if *started == before && found.as_ref().is_none_or(is_small) {
                 self.records.insert(Bytes::copy_from_slice(key), found.clone());
             }
@@ -148,6 +149,7 @@ impl<E: Engine> Engine for CachedEngine<E> {
     }
 
     fn value_bytes(&self, key: &[u8]) -> Result<usize> {
+        let _call = self.monitor.short_call("reading a record");
         self.engine.value_bytes(key)
     }
 
@@ -160,6 +162,7 @@ impl<E: Engine> Engine for CachedEngine<E> {
     }
 
     fn apply(&self, batch: Batch) -> Result<()> {
+        let _call = self.monitor.short_call("applying a batch");
         let writes = batch.into_last_writes();
         writes.iter().for_each(|write| self.start_write(write.key()));
         let applied = self.engine.write(&writes);
@@ -180,14 +183,17 @@ impl<E: Engine> Engine for CachedEngine<E> {
     }
 
     fn view(&self) -> Result<Box<dyn View>> {
+        let _call = self.monitor.short_call("opening a view");
         self.engine.view()
     }
 
     fn view_of(&self, prefix: Bytes) -> Result<Box<dyn View>> {
+        let _call = self.monitor.short_call("opening a view");
         self.engine.view_of(prefix)
     }
 
     fn long_view_of(&self, prefix: Bytes) -> Result<Box<dyn View>> {
+        let _call = self.monitor.short_call("opening a view");
         self.engine.long_view_of(prefix)
     }
 
@@ -196,6 +202,7 @@ impl<E: Engine> Engine for CachedEngine<E> {
     }
 
     fn load(&self, prefix: &[u8], writes: &[Write], is_last: bool) -> Result<()> {
+        let _call = self.monitor.short_call("loading a replica");
         let loaded = self.engine.load(prefix, writes, is_last);
         // Nothing reads the keyspace meanwhile, but an earlier read may have found that a key is missing.
         writes.iter().for_each(|write| drop(self.records.remove(write.key())));
@@ -203,6 +210,7 @@ impl<E: Engine> Engine for CachedEngine<E> {
     }
 
     fn drop_keyspace(&self, prefix: &[u8]) -> Result<bool> {
+        let _call = self.monitor.long_call("dropping a replica");
         self.records.retain(|key, _| !key.starts_with(prefix));
         self.engine.drop_keyspace(prefix)
     }
@@ -212,10 +220,12 @@ impl<E: Engine> Engine for CachedEngine<E> {
     }
 
     fn drop_old_values(&self, prefix: &[u8]) -> Result<()> {
+        let _call = self.monitor.long_call("dropping old values");
         self.engine.drop_old_values(prefix)
     }
 
     fn checkpoint(&self) -> Result<()> {
+        let _call = self.monitor.long_call("creating a checkpoint");
         self.engine.checkpoint()
     }
 
@@ -242,6 +252,7 @@ impl<E: Engine> Engine for CachedEngine<E> {
     }
 
     fn close(&self) -> Result<()> {
+        let _call = self.monitor.long_call("closing");
         self.engine.close()?;
         self.records.clear();
         Ok(())
@@ -333,7 +344,7 @@ mod tests {
     }
 
     fn cached() -> Arc<CachedEngine<PausableEngine>> {
-        Arc::new(CachedEngine::new(PausableEngine::default(), 1 << 20))
+        Arc::new(CachedEngine::new(PausableEngine::default(), 1 << 20, Calls::default()))
     }
 
     fn put(cached: &CachedEngine<PausableEngine>, key: &'static str, value: &'static str) -> Result<()> {

@@ -1,14 +1,12 @@
-//! Detects calls to an engine that never return. A wrapper around the engine keeps a list of the in-flight calls,
+//! Detects calls to an engine that never return. The record cache, through which all calls pass, enters them in a list,
 //! which the watchdog checks.
 
-use std::fmt;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
-use super::{Batch, Effort, Engine, Kind, Obstacle, Result, Sizes, View, Write};
+use super::Kind;
 
 /// A call that has not returned yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,16 +46,12 @@ struct CallList {
 }
 
 impl Calls {
-    fn lock(&self) -> MutexGuard<'_, CallList> {
-        self.0.lock()
-    }
-
     fn list(&self) -> Vec<InFlightCall> {
-        self.lock().calls.clone()
+        self.0.lock().calls.clone()
     }
 
     fn begin(&self, operation: &'static str, limit: Duration) -> CallGuard {
-        let mut listing = self.lock();
+        let mut listing = self.0.lock();
         listing.last_id += 1;
         let id = listing.last_id;
         listing.calls.push(InFlightCall { id, operation, limit });
@@ -65,155 +59,41 @@ impl Calls {
     }
 }
 
-pub(super) struct MonitoredEngine<E> {
-    engine: E,
+/// Lists the calls to one engine, each until its guard is dropped.
+pub(super) struct Monitor {
     write_max: Duration,
     calls: Calls,
 }
 
 /// A guard that removes a call from the list on drop, even if the call panics.
-struct CallGuard {
+pub(super) struct CallGuard {
     id: u64,
     calls: Calls,
 }
 
-impl<E: Engine> MonitoredEngine<E> {
-    pub(super) fn new(engine: E, calls: Calls) -> MonitoredEngine<E> {
-        let write_max = match engine.kind() {
+impl Monitor {
+    pub(super) fn new(kind: Kind, calls: Calls) -> Monitor {
+        let write_max = match kind {
             Kind::Fjall => WRITE_MAX_FJALL,
             Kind::Sled | Kind::Memory => WRITE_MAX,
         };
-        MonitoredEngine { engine, write_max, calls }
+        Monitor { write_max, calls }
     }
 
-    fn list(&self, operation: &'static str, limit: Duration) -> CallGuard {
-        self.calls.begin(operation, limit)
+    /// Lists a call that may take as long as a write.
+    pub(super) fn short_call(&self, operation: &'static str) -> CallGuard {
+        self.calls.begin(operation, self.write_max)
+    }
+
+    /// Lists a call that may take as long as a checkpoint.
+    pub(super) fn long_call(&self, operation: &'static str) -> CallGuard {
+        self.calls.begin(operation, CHECKPOINT_MAX)
     }
 }
 
 impl Drop for CallGuard {
     fn drop(&mut self) {
-        self.calls.lock().calls.retain(|call| call.id != self.id);
-    }
-}
-
-impl<E: Engine> Engine for MonitoredEngine<E> {
-    fn kind(&self) -> Kind {
-        self.engine.kind()
-    }
-
-    fn recovers_prefix(&self) -> bool {
-        self.engine.recovers_prefix()
-    }
-
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        // Only a read from the disk can hang, and the list would slow down the others.
-        if let Some(found) = self.engine.cached(key) {
-            return Ok(found);
-        }
-        let _call = self.list("reading a record", self.write_max);
-        self.engine.get(key)
-    }
-
-    fn cached(&self, key: &[u8]) -> Option<Option<Bytes>> {
-        self.engine.cached(key)
-    }
-
-    fn value_bytes(&self, key: &[u8]) -> Result<usize> {
-        let _call = self.list("reading a record", self.write_max);
-        self.engine.value_bytes(key)
-    }
-
-    fn reads_are_fast(&self) -> bool {
-        self.engine.reads_are_fast()
-    }
-
-    fn is_ready(&self) -> bool {
-        self.engine.is_ready()
-    }
-
-    fn apply(&self, batch: Batch) -> Result<()> {
-        let _call = self.list("applying a batch", self.write_max);
-        self.engine.apply(batch)
-    }
-
-    fn write(&self, writes: &[Write]) -> Result<()> {
-        let _call = self.list("applying a batch", self.write_max);
-        self.engine.write(writes)
-    }
-
-    fn view(&self) -> Result<Box<dyn View>> {
-        let _call = self.list("opening a view", self.write_max);
-        self.engine.view()
-    }
-
-    fn view_of(&self, prefix: Bytes) -> Result<Box<dyn View>> {
-        let _call = self.list("opening a view", self.write_max);
-        self.engine.view_of(prefix)
-    }
-
-    fn long_view_of(&self, prefix: Bytes) -> Result<Box<dyn View>> {
-        let _call = self.list("opening a view", self.write_max);
-        self.engine.long_view_of(prefix)
-    }
-
-    fn load_bytes(&self) -> usize {
-        self.engine.load_bytes()
-    }
-
-    fn load(&self, prefix: &[u8], writes: &[Write], is_last: bool) -> Result<()> {
-        let _call = self.list("loading a replica", self.write_max);
-        self.engine.load(prefix, writes, is_last)
-    }
-
-    fn drop_keyspace(&self, prefix: &[u8]) -> Result<bool> {
-        let _call = self.list("dropping a replica", CHECKPOINT_MAX);
-        self.engine.drop_keyspace(prefix)
-    }
-
-    fn merge_failure(&self, prefix: &[u8]) -> Option<String> {
-        self.engine.merge_failure(prefix)
-    }
-
-    fn drop_old_values(&self, prefix: &[u8]) -> Result<()> {
-        let _call = self.list("dropping old values", CHECKPOINT_MAX);
-        self.engine.drop_old_values(prefix)
-    }
-
-    fn checkpoint(&self) -> Result<()> {
-        let _call = self.list("creating a checkpoint", CHECKPOINT_MAX);
-        self.engine.checkpoint()
-    }
-
-    fn compact(&self, live_bytes: u64, effort: Effort) -> Result<Option<Obstacle>> {
-        self.engine.compact(live_bytes, effort)
-    }
-
-    fn set_cluster_version(&self, version: u32) {
-        self.engine.set_cluster_version(version);
-    }
-
-    fn cluster_version(&self) -> u32 {
-        self.engine.cluster_version()
-    }
-
-    fn reusable_file_bytes(&self) -> u64 {
-        self.engine.reusable_file_bytes()
-    }
-
-    fn sizes(&self) -> Result<Sizes> {
-        self.engine.sizes()
-    }
-
-    fn close(&self) -> Result<()> {
-        let _call = self.list("closing", CHECKPOINT_MAX);
-        self.engine.close()
-    }
-}
-
-impl<E: Engine> fmt::Debug for MonitoredEngine<E> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.engine.fmt(f)
+        self.calls.0.lock().calls.retain(|call| call.id != self.id);
     }
 }
 
@@ -221,8 +101,12 @@ impl<E: Engine> fmt::Debug for MonitoredEngine<E> {
 mod tests {
     use std::sync::mpsc;
 
+    use bytes::Bytes;
+
     use super::*;
     use crate::memory::Memory;
+    use crate::record_cache::CachedEngine;
+    use crate::{Batch, Engine, Result, Sizes, View, Write};
 
     /// An engine that only applies a batch or reads a record when the test allows it, and that panics during a checkpoint.
     #[derive(Debug)]
@@ -261,8 +145,9 @@ mod tests {
     fn a_call_is_listed_until_it_returns() {
         let (let_go, held) = mpsc::sync_channel(1);
         let calls = Calls::default();
-        let engine = Arc::new(MonitoredEngine::new(
+        let engine = Arc::new(CachedEngine::new(
             BlockingEngine(Memory::default(), Mutex::new(held)),
+            1 << 20,
             calls.clone(),
         ));
         assert!(calls.list().is_empty());
@@ -291,7 +176,8 @@ mod tests {
     fn a_read_that_hangs_is_listed() {
         let (let_go, held) = mpsc::sync_channel(1);
         let calls = Calls::default();
-        let engine = MonitoredEngine::new(BlockingEngine(Memory::default(), Mutex::new(held)), calls.clone());
+        let engine =
+            CachedEngine::new(BlockingEngine(Memory::default(), Mutex::new(held)), 1 << 20, calls.clone());
         let reading = std::thread::spawn(move || engine.get(b"key"));
         let started = std::time::Instant::now();
         while calls.list().is_empty() && started.elapsed() < Duration::from_secs(30) {

@@ -10,7 +10,7 @@ use super::{Engine, Error, KeyRange, Kind, Order, Pair, Result, Sizes, View, Wri
 
 /// Puts a record cache in front of an engine.
 pub fn cached(engine: impl Engine, cache_bytes: u64) -> Arc<dyn Engine> {
-    Arc::new(super::record_cache::CachedEngine::new(engine, cache_bytes))
+    Arc::new(super::record_cache::CachedEngine::new(engine, cache_bytes, Default::default()))
 }
 
 /// An engine that forwards every call to two engines and panics if their results differ. Errors are returned without a
