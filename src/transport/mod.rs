@@ -54,7 +54,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::RwLock;
 use rushkv_protocol::pipeline::{PendingCall, Pipeline};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -168,7 +168,7 @@ impl Transport {
 
     /// Returns the numbers of all peers.
     pub fn peer_numbers(&self) -> Vec<NodeId> {
-        self.peers().keys().copied().collect()
+        self.peers.read().keys().copied().collect()
     }
 
     /// Limits how fast this node sends and receives snapshots, in bytes per second. 0 means that there is no limit.
@@ -194,7 +194,7 @@ impl Transport {
         });
         if changed {
             self.incoming.clear("this node's identity has changed");
-            if let Some(own) = self.peers_mut().remove(&number) {
+            if let Some(own) = self.peers.write().remove(&number) {
                 self.drop_peer(number, own, "the peer is this node itself");
             }
         }
@@ -224,7 +224,7 @@ impl Transport {
     /// disconnects from removed ones. This node itself is ignored. Must be called within a Tokio runtime.
     pub fn set_peers(&self, new: BTreeMap<NodeId, String>) {
         let own = self.local().map(|local| local.number);
-        let mut peers = self.peers_mut();
+        let mut peers = self.peers.write();
         if self.is_stopping() {
             return;
         }
@@ -259,7 +259,7 @@ impl Transport {
     }
 
     fn replace_connections(&self, number: NodeId) {
-        let mut peers = self.peers_mut();
+        let mut peers = self.peers.write();
         if let Some(old) = peers.remove(&number) {
             // Close the old connections first, because the new ones use the same metric series.
             old.close("the cluster secret has changed");
@@ -306,14 +306,6 @@ impl Transport {
         self.metrics.remove(number);
     }
 
-    fn peers(&self) -> RwLockReadGuard<'_, BTreeMap<NodeId, Peer>> {
-        self.peers.read()
-    }
-
-    fn peers_mut(&self) -> RwLockWriteGuard<'_, BTreeMap<NodeId, Peer>> {
-        self.peers.write()
-    }
-
     /// Returns the gRPC service for connections from other nodes. Its size limits match the size of the frames. Each
     /// call lasts as long as its connection, so calls must not have a deadline.
     pub fn server(self: &Arc<Transport>, inbox: Arc<dyn Inbox>) -> TransportServer<Server> {
@@ -347,7 +339,7 @@ impl Transport {
     /// first use. Returns `None` if there is no such peer or its address is invalid. Must
     /// be called within a Tokio runtime.
     pub fn channel(&self, node: NodeId, traffic: Traffic) -> Option<Channel> {
-        self.peers().get(&node)?.channel(traffic).cloned()
+        self.peers.read().get(&node)?.channel(traffic).cloned()
     }
 
     /// Sends an encoded request through a pipeline to a peer. Returns `None` if it needs its own stream. Must be called
@@ -359,7 +351,7 @@ impl Transport {
         request: &Bytes,
         timeout: Duration,
     ) -> Option<PendingCall<Forward>> {
-        let peers = self.peers();
+        let peers = self.peers.read();
         let peer = peers.get(&node)?;
         let channel = peer.channel(traffic)?;
         let open = || (GatedChannel(channel.clone()), MetadataMap::new());
@@ -368,18 +360,18 @@ impl Transport {
 
     /// Returns the `host:port` of a peer.
     pub fn address(&self, node: NodeId) -> Option<String> {
-        Some(self.peers().get(&node)?.address.to_string())
+        Some(self.peers.read().get(&node)?.address.to_string())
     }
 
     /// Returns whether the connection to this peer for votes and heartbeats is established.
     pub fn is_connected(&self, node: NodeId) -> bool {
-        self.peers().get(&node).is_some_and(|peer| peer.links[index(Class::Control)].is_up())
+        self.peers.read().get(&node).is_some_and(|peer| peer.links[index(Class::Control)].is_up())
     }
 
     /// Closes every connection, and permanently rejects new ones. Incoming streams keep this transport and their inbox
     /// alive until this method is called.
     pub fn shutdown(&self) {
-        let mut peers = self.peers_mut();
+        let mut peers = self.peers.write();
         self.stopping.store(true, Ordering::SeqCst);
         for (number, peer) in std::mem::take(&mut *peers) {
             self.drop_peer(number, peer, "this node is stopping");
@@ -394,7 +386,7 @@ impl Transport {
 
     /// Handles a connection from another node, which shows that the node is reachable again.
     fn peer_connected(&self, node: NodeId, from: Option<RemoteIp>) {
-        if let Some(peer) = self.peers().get(&node) {
+        if let Some(peer) = self.peers.read().get(&node) {
             if let Some(RemoteIp(ip)) = from {
                 self.dialer.suggest(&peer.address, ip);
             }
@@ -411,7 +403,7 @@ impl Carrier for Transport {
         message: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, CarrierError>> {
         let node = route.to.node();
-        if let Some(peer) = self.peers().get(&node) {
+        if let Some(peer) = self.peers.read().get(&node) {
             let link = &peer.links[index(class)];
             // Messages to a node that is down don't count, because nothing is copied.
             if class == Class::Snapshot && link.is_up() {
@@ -427,7 +419,7 @@ impl Carrier for Transport {
     }
 
     fn wait_for_room(&self, route: Route, class: Class) -> Option<BoxFuture<'static, ()>> {
-        let link = self.peers().get(&route.to.node())?.links[index(class)].clone();
+        let link = self.peers.read().get(&route.to.node())?.links[index(class)].clone();
         let Some(next) = self.outgoing_rate.next_at().filter(|_| class == Class::Snapshot) else {
             return link.wait_for_room();
         };

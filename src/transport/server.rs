@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt as _};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::handshake::{self, Accepted};
@@ -151,12 +151,8 @@ fn stopping() -> Status {
 pub(super) struct IncomingStreams(Mutex<HashMap<(NodeId, Class), Arc<IncomingStream>>>);
 
 impl IncomingStreams {
-    fn all(&self) -> MutexGuard<'_, HashMap<(NodeId, Class), Arc<IncomingStream>>> {
-        self.0.lock()
-    }
-
     fn replace(&self, new: &Arc<IncomingStream>) {
-        let old = self.all().insert((new.from, new.class), new.clone());
+        let old = self.0.lock().insert((new.from, new.class), new.clone());
         if let Some(old) = old {
             old.close(Status::aborted("replaced by a newer connection from the same node"));
         }
@@ -164,7 +160,7 @@ impl IncomingStreams {
 
     /// Closes a stream, and removes it if it is still the newest one.
     fn remove(&self, old: &Arc<IncomingStream>) {
-        let mut all = self.all();
+        let mut all = self.0.lock();
         if all.get(&(old.from, old.class)).is_some_and(|newest| Arc::ptr_eq(newest, old)) {
             all.remove(&(old.from, old.class));
         }
@@ -173,7 +169,7 @@ impl IncomingStreams {
     }
 
     pub(super) fn clear(&self, why: &str) {
-        let all = std::mem::take(&mut *self.all());
+        let all = std::mem::take(&mut *self.0.lock());
         for incoming in all.into_values() {
             incoming.close(Status::unavailable(why));
         }
@@ -181,7 +177,7 @@ impl IncomingStreams {
 
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        self.all().len()
+        self.0.lock().len()
     }
 }
 
@@ -230,13 +226,9 @@ impl fmt::Debug for Open {
 }
 
 impl IncomingStream {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Stops the delivery of messages, and cancels the requests that are being processed.
     fn close(&self, status: Status) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let State::Open(_) = &*state {
             let old = std::mem::replace(&mut *state, State::Closed(Some(status)));
             drop(state);
@@ -249,7 +241,7 @@ impl IncomingStream {
     }
 
     fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<Result<v1::Frame, Status>>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let open = match &mut *state {
             State::Open(open) => open,
             State::Closed(status) => return Poll::Ready(status.take().map(Err)),

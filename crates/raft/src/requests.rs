@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prometheus::IntCounter;
 use rushkv_base::fair_limit::Reservation;
 use tokio::sync::oneshot;
@@ -151,13 +151,9 @@ impl Requests {
         Requests { memory, repeated, forgotten, inner: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock()
-    }
-
     /// Returns the index of the last applied entry. Unlike the core's metrics, this includes each answered proposal.
     pub fn applied(&self) -> u64 {
-        self.lock().applied
+        self.inner.lock().applied
     }
 
     /// Returns the memory for each generation of this replica's requests.
@@ -169,7 +165,7 @@ impl Requests {
     /// Forgets all requests up to `applied`, the last applied entry. Call this after a restart or the installation of a
     /// snapshot, because this replica then does not know the replies to earlier requests.
     pub fn forget(&self, applied: u64) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         (inner.applied, inner.horizon) = (applied, applied);
         inner.newer.clear(0);
         inner.older.clear(0);
@@ -182,7 +178,7 @@ impl Requests {
         applied: u64,
         requests: impl Iterator<Item = (u64, RequestId, u32, &'a Bytes)>,
     ) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.applied = applied;
         for (index, id, checksum, reply) in requests {
             let bytes = self.generation_bytes();
@@ -199,7 +195,7 @@ impl Requests {
     pub fn admit(&self, request: Request, command: &Bytes, term: u64, caller: Caller) -> Option<Caller> {
         let Request { id, known } = request;
         let checksum = checksum(command);
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let inner = &mut *inner;
         // Requests of earlier terms are no longer in flight: they have been applied, or will never be.
         let result = if let Some(first) = inner.in_flight.get_mut(&id).filter(|first| first.term == term) {
@@ -228,7 +224,7 @@ impl Requests {
 
     /// Looks up a request that can only have taken effect up to the entry `end`. This replica need not lead.
     pub fn recall(&self, request: Request, command: &[u8], end: u64) -> Recalled {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         match inner.newer.find(&request.id).or_else(|| inner.older.find(&request.id)) {
             Some((first, reply)) if first == checksum(command) => Recalled::Reply(reply),
             None if inner.applied >= end && !is_forgotten(request.known, &inner) => Recalled::NeverApplied,
@@ -239,7 +235,7 @@ impl Requests {
     /// Completes a request that was admitted in `term`. Waiting retries receive the same result.
     pub fn finish(&self, id: RequestId, term: u64, result: &Result<Bytes, ProposeError>) {
         let finished = {
-            let mut inner = self.lock();
+            let mut inner = self.inner.lock();
             match inner.in_flight.get(&id) {
                 Some(first) if first.term == term => inner.in_flight.remove(&id),
                 _ => None,

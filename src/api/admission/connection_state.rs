@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rushkv_protocol::token::TokenHash;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
@@ -182,16 +182,12 @@ impl Connection {
         })
     }
 
-    fn users(&self) -> MutexGuard<'_, Vec<User>> {
-        self.users.lock()
-    }
-
     /// Returns the share of a user who has sent `token`.
     ///
     /// # Errors
     /// Returns an error if the user is new on this connection, and already has too many others.
     pub fn share_of(&self, name: &str, token: Option<TokenHash>) -> Result<Arc<Share>> {
-        let mut users = self.users();
+        let mut users = self.users.lock();
         if let Some(user) = users.iter_mut().find(|user| user.name == name) {
             user.token = token;
             return Ok(user.share.clone());
@@ -204,7 +200,7 @@ impl Connection {
 
     /// Returns whether the connection has to end, because `is_valid` rejects the tokens of its users.
     pub fn is_revoked(&self, is_valid: impl Fn(Option<&TokenHash>) -> bool) -> bool {
-        let users = self.users();
+        let users = self.users.lock();
         let rejected: Vec<&User> = users.iter().filter(|user| !is_valid(user.token.as_ref())).collect();
         let is_useless = !users.is_empty() && rejected.len() == users.len();
         is_useless || rejected.iter().any(|user| user.share.is_in_use())

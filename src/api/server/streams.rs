@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prometheus::IntCounter;
 
 use crate::api::admission::response;
@@ -45,13 +45,7 @@ where
 {
     fn execute(&self, stream: F) {
         let stream = response::abort_if_unread(stream, self.idle, self.aborted.clone());
-        self.lock().push(Box::pin(stream));
-    }
-}
-
-impl NewStreams {
-    fn lock(&self) -> MutexGuard<'_, Vec<BoxFuture<'static, ()>>> {
-        self.streams.lock()
+        self.streams.lock().push(Box::pin(stream));
     }
 }
 
@@ -79,7 +73,7 @@ impl Streams {
                 if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
                     return Poll::Ready(ended);
                 }
-                let new = std::mem::take(&mut *self.new.lock());
+                let new = std::mem::take(&mut *self.new.streams.lock());
                 if new.is_empty() && finished < RESPONSES_PER_ROUND {
                     return Poll::Pending;
                 }
@@ -107,7 +101,7 @@ impl Streams {
 impl Drop for Streams {
     fn drop(&mut self) {
         // Each stream holds an executor, and thus the list that contains it.
-        let new = std::mem::take(&mut *self.new.lock());
+        let new = std::mem::take(&mut *self.new.streams.lock());
         drop(new);
     }
 }

@@ -229,7 +229,7 @@ async fn messages_of_dropped_callers_still_arrive() {
         drop(calls);
     }
     wait_until("all messages have arrived", || two.inbox.count() == 50).await;
-    let link = one.transport.peers()[&NodeId(2)].links[1].clone();
+    let link = one.transport.peers.read()[&NodeId(2)].links[1].clone();
     assert_eq!(link.waiting(), (0, 0));
     two.inbox.release();
     assert!(within_deadline(one.send(2, Class::Append, number(50, 8))).await.is_ok());

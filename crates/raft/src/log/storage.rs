@@ -60,17 +60,13 @@ impl Durability {
         Durability { log, state: Arc::new(Mutex::new(state)), changed: watch::Sender::new(()) }
     }
 
-    fn lock(&self) -> parking_lot::MutexGuard<'_, DurableState> {
-        self.state.lock()
-    }
-
     fn generation(&self) -> u64 {
-        self.lock().generation
+        self.state.lock().generation
     }
 
     fn appended(&self, generation: u64, next: u64, result: &Result<(), wal::Failed>) {
         {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             match result {
                 Err(_) => state.failed = true,
                 Ok(()) if state.generation == generation => state.next = state.next.max(next),
@@ -81,7 +77,7 @@ impl Durability {
     }
 
     fn truncated(&self, next: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.generation += 1;
         state.next = state.next.min(next);
     }
@@ -89,7 +85,7 @@ impl Durability {
     /// Handles a purge. After the installation of a snapshot, a purge may go beyond the end of the log. The purged
     /// entries then count as durable.
     fn purged(&self, next: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.next = state.next.max(next);
         drop(state);
         self.changed.send_replace(());
@@ -99,7 +95,7 @@ impl Durability {
     /// in any log.
     #[cfg(test)]
     pub(crate) fn assume_all_durable(&self) {
-        self.lock().next = u64::MAX;
+        self.state.lock().next = u64::MAX;
     }
 
     /// Waits until all earlier writes to this log are durable, including truncations.
@@ -108,7 +104,7 @@ impl Durability {
     }
 
     fn is_durable(&self, index: u64) -> io::Result<bool> {
-        let state = self.lock();
+        let state = self.state.lock();
         match state.failed {
             true => Err(io::Error::other("the write-ahead log failed")),
             false => Ok(state.next > index),

@@ -20,7 +20,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rushkv_base::codec::Malformed;
 use rushkv_base::types::{LogKey, ReplicaId};
 use rushkv_protocol::random::Random;
@@ -180,14 +180,10 @@ impl Peer {
         Timeout { action, id: self.route.from.0, target: self.route.to.0, timeout }
     }
 
-    fn acknowledged(&self) -> MutexGuard<'_, Acknowledged> {
-        self.acknowledged.lock()
-    }
-
     /// Logs an error if a follower has lost an entry that it had acknowledged to this leader. The leader resends the
     /// missing entries. Until the follower has stored them, committed entries may be one copy short.
     fn report_loss(&self, vote: Vote, missing: RaftLogId) {
-        let lost = self.acknowledged().lost(vote, missing);
+        let lost = self.acknowledged.lock().lost(vote, missing);
         if let Some(acknowledged) = lost {
             tracing::error!(
                 route = %self.route,
@@ -523,7 +519,7 @@ where
         };
         match &answer {
             Ok(Ok(last)) => {
-                self.peer.acknowledged().add(request.vote, *last);
+                self.peer.acknowledged.lock().add(request.vote, *last);
                 self.ready.extend((1..request.request_count).map(|_| Ok(Ok(request.prev))));
                 if request.request_count == 0 {
                     return;

@@ -14,7 +14,7 @@ use openraft::errors::{ErrorSource as _, StreamingError, Unreachable};
 use openraft::impls::BoxedErrorSource;
 use openraft::network::RPCTypes;
 use openraft::raft::SnapshotResponse;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rushkv_base::runtime;
 use rushkv_base::types::ReplicaId;
 use rushkv_storage::{self as storage, Pair};
@@ -98,15 +98,9 @@ struct SendGuard {
     to: ReplicaId,
 }
 
-impl State {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, Sent>> {
-        self.sent.lock()
-    }
-}
-
 impl Outgoing {
     fn begin(&self, to: ReplicaId, index: u64) -> SendGuard {
-        let mut sent = self.0.lock();
+        let mut sent = self.0.sent.lock();
         let error = sent.remove(&to).and_then(|earlier| match earlier.is_installed {
             true => Some(OUTDATED.to_string()),
             false => earlier.error,
@@ -118,7 +112,7 @@ impl Outgoing {
 
     /// Returns the progress of the snapshot that `to` is receiving, or the error if the last attempt has failed.
     pub(crate) fn transfer(&self, to: ReplicaId) -> Option<Transfer> {
-        let sent = self.0.lock();
+        let sent = self.0.sent.lock();
         let Sent { until, started, bytes, error, .. } = sent.get(&to)?;
         let is_sending = until.is_none();
         let bytes = if is_sending { *bytes } else { 0 };
@@ -129,7 +123,7 @@ impl Outgoing {
     /// Returns the index of the last entry in the snapshot that `to` is receiving or has recently received.
     pub(crate) fn index(&self, to: ReplicaId) -> Option<u64> {
         let now = Instant::now();
-        let mut sent = self.0.lock();
+        let mut sent = self.0.sent.lock();
         sent.retain(|_, sent| sent.until.is_none_or(|until| now < until));
         sent.get(&to).map(|sent| sent.index)
     }
@@ -138,14 +132,14 @@ impl Outgoing {
 impl SendGuard {
     /// Counts data that has been sent.
     fn add(&self, bytes: u64) {
-        if let Some(sent) = self.state.lock().get_mut(&self.to) {
+        if let Some(sent) = self.state.sent.lock().get_mut(&self.to) {
             sent.bytes += bytes;
         }
     }
 
     /// Records the result: whether the receiver has installed the snapshot, or why the attempt failed.
     fn finish(&self, result: Result<bool, String>) {
-        if let Some(sent) = self.state.lock().get_mut(&self.to) {
+        if let Some(sent) = self.state.sent.lock().get_mut(&self.to) {
             sent.is_installed = result == Ok(true);
             sent.error = result.err();
         }
@@ -154,7 +148,7 @@ impl SendGuard {
 
 impl Drop for SendGuard {
     fn drop(&mut self) {
-        if let Some(sent) = self.state.lock().get_mut(&self.to) {
+        if let Some(sent) = self.state.sent.lock().get_mut(&self.to) {
             sent.until = Some(Instant::now() + sent.started.elapsed().max(CATCH_UP_TIMEOUT));
         }
     }

@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 pub(crate) use committed_file::CommitRecord;
 use committed_file::CommittedFile;
@@ -227,7 +227,7 @@ impl Store {
 
     /// Returns the replicas that exist but have not been opened since the node started, in order.
     pub fn unopened(&self) -> Vec<LogKey> {
-        self.lock().unopened.iter().copied().collect()
+        self.inner.lock().unopened.iter().copied().collect()
     }
 
     /// Returns all replicas that exist, in order. Blocks on disk I/O.
@@ -237,15 +237,11 @@ impl Store {
 
     /// Returns the replicas that have been opened since the node started and still exist, in order.
     pub fn opened(&self) -> Vec<LogKey> {
-        self.lock().progress.keys().copied().collect()
+        self.inner.lock().progress.keys().copied().collect()
     }
 
     pub fn engine(&self) -> &Arc<dyn Engine> {
         &self.engine
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock()
     }
 
     /// Returns the stored state of a replica. If there is none, creates an empty replica.
@@ -288,7 +284,7 @@ impl Store {
     /// Returns whether an open replica is the only voter of its group, according to the entries that it has applied.
     pub(crate) fn is_only_voter(&self, key: LogKey) -> bool {
         let is_only = |progress: &Progress| progress.membership.membership().voter_ids().eq([key.replica.0]);
-        self.lock().progress.get(&key).is_some_and(is_only)
+        self.inner.lock().progress.get(&key).is_some_and(is_only)
     }
 
     /// Returns a replica's commit record, and the value that the record had at startup.
@@ -374,7 +370,7 @@ impl Store {
         self.engine.apply(batch)?;
         self.engine.checkpoint()?;
         self.committed_file.forget(key);
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.progress.remove(&key);
         inner.unopened.remove(&key);
         // `sweep_retired` deletes the records once their last reader is done.
@@ -399,7 +395,7 @@ impl Store {
     }
 
     pub(crate) fn new_keyspace(&self) -> KeyspaceId {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let id = KeyspaceId(inner.next_keyspace);
         inner.next_keyspace += 1;
         id
@@ -439,13 +435,13 @@ impl Store {
         self.engine.apply(batch)?;
         self.engine.checkpoint()?;
         self.progressed(key, new.id(), applied, membership.clone());
-        self.lock().retired.push(old.clone());
+        self.inner.lock().retired.push(old.clone());
         Ok(())
     }
 
     /// Deletes an unused keyspace in the background.
     pub(crate) fn discard(self: &Arc<Self>, keyspace: Keyspace) {
-        self.lock().retired.push(keyspace);
+        self.inner.lock().retired.push(keyspace);
         // Outside of an async runtime, leave the deletion to the next sweep.
         if tokio::runtime::Handle::try_current().is_ok() {
             let store = self.clone();
@@ -465,7 +461,7 @@ impl Store {
         applied: Option<LogId>,
         membership: StoredMembership,
     ) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.unopened.remove(&key);
         inner.progress.insert(key, Progress { keyspace, applied, membership });
     }
@@ -479,7 +475,7 @@ impl Store {
         // Replicas that are not open yet keep their progress from the last checkpoint. Their logs may have been purged
         // up to that point, so a replay has to start there.
         let (progress, mut written) = {
-            let inner = self.lock();
+            let inner = self.inner.lock();
             let unopened = inner.unopened.iter();
             let carried = unopened.filter_map(|key| Some((*key, self.at_start.get(key)?.clone())));
             (inner.progress.clone(), carried.collect::<BTreeMap<_, _>>())
@@ -496,7 +492,7 @@ impl Store {
     /// it while a client is waiting. Blocks on disk I/O.
     pub fn sweep_retired(&self) -> Result<(), StoreError> {
         let free: Vec<Keyspace> = {
-            let mut inner = self.lock();
+            let mut inner = self.inner.lock();
             let (free, kept) = std::mem::take(&mut inner.retired).into_iter().partition(|s| !s.is_shared());
             inner.retired = kept;
             free
@@ -504,7 +500,7 @@ impl Store {
         let mut free = free.into_iter();
         while let Some(keyspace) = free.next() {
             if let Err(error) = gc::delete(self.engine.as_ref(), keyspace.id()) {
-                self.lock().retired.extend([keyspace].into_iter().chain(free));
+                self.inner.lock().retired.extend([keyspace].into_iter().chain(free));
                 return Err(error.into());
             }
         }

@@ -25,10 +25,10 @@ impl Sled {
         let to_error = |error| convert(error, || "compacting".into());
         let filler = vec![0x5a; FILLER_BYTES];
         for _ in 0..FILLED_BYTES / (STEP_KEYS * FILLER_BYTES) {
-            let mut writer = self.shared.writer();
+            let mut writer = self.shared.writer.lock();
             writer.write_buffer(&self.shared)?;
             run_deferred_work();
-            let db = self.shared.read().db()?.clone();
+            let db = self.shared.state.read().db()?.clone();
             let tree = self.shared.record_failure(db.open_tree(FILLER_TREE).map_err(to_error))?;
             // Use different keys, because sled does not log a write that leaves a value unchanged.
             let keys = || (0..STEP_KEYS).map(usize::to_be_bytes);

@@ -62,7 +62,7 @@ use std::time::{Duration, Instant};
 
 use crate::os;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock};
 use sled::{Db, Error as SledError, IVec};
 
 use super::durable_mark::DurableMark;
@@ -177,7 +177,7 @@ impl Sled {
     /// Appends the number of a new checkpoint to sled's log, after all batches so far, and flushes it. Returns `None` if the last
     /// number already follows them. Also returns the values that these batches have replaced.
     fn flush_checkpoint(&self, db: &Db) -> Result<(Option<u64>, Vec<Reference>)> {
-        let mut writer = self.shared.writer();
+        let mut writer = self.shared.writer.lock();
         writer.write_buffer(&self.shared)?;
         let has_new_records = self.has_new_records.swap(false, Ordering::Relaxed);
         let numbered = has_new_records.then(|| writer.note_checkpoint(db)).transpose();
@@ -188,10 +188,6 @@ impl Sled {
 }
 
 impl Shared {
-    fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.writer.lock()
-    }
-
     /// Returns an error if an earlier write or sync has failed.
     fn check_not_failed(&self) -> Result<()> {
         match self.failed.get() {
@@ -213,14 +209,6 @@ impl Shared {
             });
         }
         written
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read()
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write()
     }
 }
 
@@ -263,20 +251,20 @@ impl Engine for Sled {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        self.shared.read().get(key, &self.shared.values)
+        self.shared.state.read().get(key, &self.shared.values)
     }
 
     fn value_bytes(&self, key: &[u8]) -> Result<usize> {
-        self.shared.read().value_bytes(key)
+        self.shared.state.read().value_bytes(key)
     }
 
     fn write(&self, writes: &[Write]) -> Result<()> {
         check_keys(writes, Kind::Sled)?;
-        let mut writer = self.shared.writer();
+        let mut writer = self.shared.writer.lock();
         self.shared.check_not_failed()?;
         let mut kept = Vec::new();
         {
-            let state = self.shared.read();
+            let state = self.shared.state.read();
             for write in writes {
                 if state.preimages.needs_preimage(write.key()) {
                     kept.push((write.key().clone(), state.get(write.key(), &self.shared.values)?));
@@ -284,7 +272,7 @@ impl Engine for Sled {
             }
         }
         self.has_new_records.store(true, Ordering::Relaxed);
-        let mut state = self.shared.write();
+        let mut state = self.shared.state.write();
         state.db()?;
         state.preimages.record(kept);
         state.buffer.add(writes);
@@ -311,8 +299,8 @@ impl Engine for Sled {
     }
 
     fn view_of(&self, prefix: Bytes) -> Result<Box<dyn View>> {
-        let _writer = self.shared.writer();
-        let mut state = self.shared.write();
+        let _writer = self.shared.writer.lock();
+        let mut state = self.shared.state.write();
         state.db()?;
         let view_id = state.preimages.open_view(prefix);
         Ok(Box::new(SledView { shared: self.shared.clone(), view_id }))
@@ -322,7 +310,7 @@ impl Engine for Sled {
         // Run only one checkpoint at a time. A second one needs its own flush, but can skip the blob files that the
         // first one has already fsynced.
         let mut synced = self.checkpoint.lock();
-        let db = self.shared.read().db()?.clone();
+        let db = self.shared.state.read().db()?.clone();
         let (number, replaced) = self.flush_checkpoint(&db)?;
         self.shared.record_failure(
             synced.sync(&self.dir).map_err(|error| io_error("syncing the engine's files", error)),
@@ -333,7 +321,7 @@ impl Engine for Sled {
         let freed = Space::of(replaced.into_iter().map(Reference::extent));
         // Writers can go on while the blocks are released, because none of them can get this space yet.
         self.shared.values.release(&freed);
-        self.shared.writer().space.add(&freed);
+        self.shared.writer.lock().space.add(&freed);
         Ok(())
     }
 
@@ -350,7 +338,7 @@ impl Engine for Sled {
 
     fn sizes(&self) -> Result<Sizes> {
         let preimage_bytes = {
-            let state = self.shared.read();
+            let state = self.shared.state.read();
             state.db()?;
             state.preimages.bytes() as u64
         };
@@ -362,10 +350,10 @@ impl Engine for Sled {
 
     fn close(&self) -> Result<()> {
         self.checkpoint()?;
-        let mut writer = self.shared.writer();
+        let mut writer = self.shared.writer.lock();
         // Another thread may have written since the checkpoint.
         writer.write_buffer(&self.shared)?;
-        let db = self.shared.write().db.take().ok_or_else(|| closed_error(Kind::Sled))?;
+        let db = self.shared.state.write().db.take().ok_or_else(|| closed_error(Kind::Sled))?;
         release(db, &self.dir, &self.shared)
     }
 }
@@ -373,9 +361,9 @@ impl Engine for Sled {
 impl Drop for Sled {
     fn drop(&mut self) {
         // There is no caller to report errors to.
-        let _ = self.shared.writer().write_buffer(&self.shared);
+        let _ = self.shared.writer.lock().write_buffer(&self.shared);
         // This is the last database handle, because views only hold `shared`.
-        if let Some(db) = self.shared.write().db.take() {
+        if let Some(db) = self.shared.state.write().db.take() {
             let _ = release(db, &self.dir, &self.shared);
         }
     }

@@ -28,13 +28,13 @@ pub(super) struct SledView {
 
 impl Drop for SledView {
     fn drop(&mut self) {
-        self.shared.write().preimages.close_view(self.view_id);
+        self.shared.state.write().preimages.close_view(self.view_id);
     }
 }
 
 impl View for SledView {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        let state = self.shared.read();
+        let state = self.shared.state.read();
         state.db()?;
         state.check(self.view_id)?;
         match state.preimages.get(key, self.view_id) {
@@ -89,7 +89,7 @@ impl Scan<'_> {
         if is_empty_range(&range) {
             return Ok(());
         }
-        let state = self.view.shared.read();
+        let state = self.view.shared.state.read();
         let tree = state.db()?.range::<Bytes, _>(range.clone()).map(|pair| {
             pair.map(|(key, value)| (to_bytes(&key), value))
                 .map_err(|error| convert(error, || "scanning".into()))

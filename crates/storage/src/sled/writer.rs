@@ -101,7 +101,7 @@ impl Writer {
     /// Applies the buffer as one batch, and flushes sled. After a failure, reads still find all writes.
     pub fn write_buffer(&mut self, shared: &Shared) -> Result<()> {
         shared.check_not_failed()?;
-        let state = shared.read();
+        let state = shared.state.read();
         let db = state.db()?.clone();
         if state.buffer.is_empty() {
             return Ok(());
@@ -146,7 +146,7 @@ impl Writer {
         self.write_note(db, next)?;
         db.flush()?;
 
-        let mut state = shared.write();
+        let mut state = shared.state.write();
         db.apply_batch(batch)?;
         state.buffer = Buffer::default();
         self.checksum = next;

@@ -84,15 +84,23 @@ fn an_entry_is_lost_if_it_was_acknowledged_to_this_leader() {
     let (appends, heartbeats) = (peers.peer(2, Class::Append), peers.peer(2, Class::Control));
     let (vote, later) = (Vote::new_committed(1, 1), Vote::new_committed(2, 1));
     let missing = |index| id(index).unwrap();
-    appends.acknowledged().add(vote, id(5));
-    heartbeats.acknowledged().add(vote, id(3));
-    assert_eq!(peers.peer(3, Class::Control).acknowledged().lost(vote, missing(5)), None, "another replica");
-    assert_eq!(heartbeats.acknowledged().lost(vote, missing(6)), None);
-    assert_eq!(heartbeats.acknowledged().lost(later, missing(5)), None, "acknowledged to an earlier leader");
-    assert_eq!(heartbeats.acknowledged().lost(vote, missing(5)), id(5));
-    assert_eq!(appends.acknowledged().lost(vote, missing(5)), None, "reported only once");
-    appends.acknowledged().add(later, id(2));
-    assert_eq!(appends.acknowledged().lost(later, missing(2)), id(2));
+    appends.acknowledged.lock().add(vote, id(5));
+    heartbeats.acknowledged.lock().add(vote, id(3));
+    assert_eq!(
+        peers.peer(3, Class::Control).acknowledged.lock().lost(vote, missing(5)),
+        None,
+        "another replica"
+    );
+    assert_eq!(heartbeats.acknowledged.lock().lost(vote, missing(6)), None);
+    assert_eq!(
+        heartbeats.acknowledged.lock().lost(later, missing(5)),
+        None,
+        "acknowledged to an earlier leader"
+    );
+    assert_eq!(heartbeats.acknowledged.lock().lost(vote, missing(5)), id(5));
+    assert_eq!(appends.acknowledged.lock().lost(vote, missing(5)), None, "reported only once");
+    appends.acknowledged.lock().add(later, id(2));
+    assert_eq!(appends.acknowledged.lock().lost(later, missing(2)), id(2));
 }
 
 #[tokio::test(start_paused = true)]

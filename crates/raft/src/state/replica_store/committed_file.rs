@@ -76,13 +76,9 @@ impl CommittedFile {
         Ok(CommittedFile { file, slots: Mutex::new(slots), ..CommittedFile::default() })
     }
 
-    fn slots(&self) -> parking_lot::MutexGuard<'_, Slots> {
-        self.slots.lock()
-    }
-
     /// Returns a replica's record, and the last entry that was known to be committed at startup.
     pub(super) fn record(self: &Arc<Self>, key: LogKey) -> (CommitRecord, Option<LogId>) {
-        let mut slots = self.slots();
+        let mut slots = self.slots.lock();
         let slot = match slots.by_replica.get(&key) {
             Some(slot) => *slot,
             None => {
@@ -98,10 +94,10 @@ impl CommittedFile {
     }
 
     pub(super) fn forget(&self, key: LogKey) {
-        let removed = self.slots().by_replica.remove(&key);
+        let removed = self.slots.lock().by_replica.remove(&key);
         if let Some(slot) = removed {
             self.write(slot.number, &[0; RECORD_BYTES]);
-            self.slots().free.insert(slot.number);
+            self.slots.lock().free.insert(slot.number);
         }
     }
 
