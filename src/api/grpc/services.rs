@@ -45,13 +45,13 @@ pub(in crate::api) struct Services(HashMap<&'static str, Handler>);
 
 type Handler = Box<dyn Fn(Request<Body>) -> BoxFuture<Response<Body>, Infallible> + Send + Sync>;
 
-/// Wraps a service in a [`Handler`].
+/// Wraps a service in a [`Handler`] that decodes messages of at most `$bytes_max`.
 macro_rules! handler {
     ($server:expr) => {
-        handler!($server, std::convert::identity)
+        handler!($server, limits::DECODE_BYTES_MAX, std::convert::identity)
     };
-    ($server:expr, $convert_body:expr) => {{
-        let server = $server;
+    ($server:expr, $bytes_max:expr, $convert_body:expr) => {{
+        let server = $server.max_decoding_message_size($bytes_max);
         Box::new(move |request: Request<Body>| server.clone().call(request.map($convert_body))) as Handler
     }};
 }
@@ -59,21 +59,10 @@ macro_rules! handler {
 impl Services {
     /// Returns the services for administrators and other nodes. They use the parts of a real node.
     pub fn of_node(node: Arc<Node>, metrics: Arc<metrics::Grpc>) -> Services {
-        let max = limits::DECODE_BYTES_MAX;
-        let mut services: Vec<(&'static str, Handler)> = Vec::new();
         let transport = node.transport.server(node.replicas.clone());
-        services.push(("rushkv.v1.Transport", handler!(transport)));
+        let transport = move |request: Request<Body>| transport.clone().call(request);
         let service = NodeService { node: node.clone(), metrics };
-        let maintenance = MaintenanceServer::new(service.clone()).max_decoding_message_size(max);
-        services.push(("rushkv.v1.Maintenance", handler!(maintenance)));
-        let users = UsersServer::new(service.clone()).max_decoding_message_size(max);
-        services.push(("rushkv.v1.Users", handler!(users)));
-        let usage = UsageServer::new(service.clone()).max_decoding_message_size(max);
-        services.push(("rushkv.v1.Usage", handler!(usage)));
-        let backup = BackupServer::new(service.clone()).max_decoding_message_size(max);
-        services.push(("rushkv.v1.Backup", handler!(backup)));
-        let peers = PeerServer::new(service).max_decoding_message_size(max);
-        let peers = handler!(peers);
+        let peers = handler!(PeerServer::new(service.clone()));
         let checked_peers = move |request: Request<Body>| {
             let number = request.headers().get(crate::transport::NODE).map(|value| value.to_str());
             match node.membership.check_recipient(number.map(|number| number.unwrap_or_default())) {
@@ -81,8 +70,14 @@ impl Services {
                 Err(error) => Box::pin(ready(Ok(to_status(&error).into_http()))),
             }
         };
-        services.push(("rushkv.v1.Peer", Box::new(checked_peers)));
-        Services(services.into_iter().collect())
+        Services(HashMap::from([
+            ("rushkv.v1.Transport", Box::new(transport) as Handler),
+            ("rushkv.v1.Maintenance", handler!(MaintenanceServer::new(service.clone()))),
+            ("rushkv.v1.Users", handler!(UsersServer::new(service.clone()))),
+            ("rushkv.v1.Usage", handler!(UsageServer::new(service.clone()))),
+            ("rushkv.v1.Backup", handler!(BackupServer::new(service))),
+            ("rushkv.v1.Peer", Box::new(checked_peers) as Handler),
+        ]))
     }
 
     /// Adds the services for applications, which also run on the fake node of the tests.
@@ -104,43 +99,17 @@ impl Services {
                 // With this, grpcurl shows the reason of an error.
                 .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
         };
-        let kv = kv::Service::new(node.clone(), metrics.clone());
-        let max = limits::DECODE_BYTES_MAX;
+        let v1 = reflection().build_v1().map_err(io::Error::other)?;
+        let v1alpha = reflection().build_v1alpha().map_err(io::Error::other)?;
         let probe_max = limits::PROBE_BYTES_MAX;
-        let services: Vec<(&'static str, Handler)> = vec![
-            (
-                "rushkv.RushKV",
-                handler!(
-                    RushKvServer::new(legacy::Service::new(node.clone())).max_decoding_message_size(max)
-                ),
-            ),
-            ("rushkv.v1.Kv", handler!(KvServer::new(kv).max_decoding_message_size(max))),
-            (
-                "rushkv.v1.Cluster",
-                handler!(
-                    ClusterServer::new(cluster::Service::new(node.clone())).max_decoding_message_size(max)
-                ),
-            ),
-            ("grpc.health.v1.Health", handler!(health.service().max_decoding_message_size(probe_max))),
-            (
-                "grpc.reflection.v1.ServerReflection",
-                handler!(
-                    reflection().build_v1().map_err(io::Error::other)?.max_decoding_message_size(probe_max),
-                    DrainedBody::new
-                ),
-            ),
-            (
-                "grpc.reflection.v1alpha.ServerReflection",
-                handler!(
-                    reflection()
-                        .build_v1alpha()
-                        .map_err(io::Error::other)?
-                        .max_decoding_message_size(probe_max),
-                    DrainedBody::new
-                ),
-            ),
-        ];
-        self.0.extend(services);
+        self.0.extend([
+            ("rushkv.RushKV", handler!(RushKvServer::new(legacy::Service::new(node.clone())))),
+            ("rushkv.v1.Kv", handler!(KvServer::new(kv::Service::new(node.clone(), metrics.clone())))),
+            ("rushkv.v1.Cluster", handler!(ClusterServer::new(cluster::Service::new(node)))),
+            ("grpc.health.v1.Health", handler!(health.service(), probe_max, std::convert::identity)),
+            ("grpc.reflection.v1.ServerReflection", handler!(v1, probe_max, DrainedBody::new)),
+            ("grpc.reflection.v1alpha.ServerReflection", handler!(v1alpha, probe_max, DrainedBody::new)),
+        ]);
         Ok(())
     }
 
