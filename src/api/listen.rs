@@ -17,7 +17,7 @@ use crate::tls::Tls;
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Resolves when a connection has to end, because the server stops or a cluster secret was removed.
-pub(in crate::api) async fn stopped(mut stopping: watch::Receiver<bool>) {
+pub(crate) async fn stopped(mut stopping: watch::Receiver<bool>) {
     // Ignore an error: it means that the sender was dropped, so the server has already stopped.
     let _ = stopping.wait_for(|stopping| *stopping).await;
 }

@@ -31,6 +31,7 @@ mod wire;
 
 pub use backend::Backend;
 pub use control_plane::ControlPlane;
+pub(crate) use listen::stopped;
 
 #[cfg(test)]
 mod fake;

@@ -20,6 +20,7 @@ use tracing::{error, info, warn};
 use super::hang_detector::{self, Heartbeat};
 use super::process::{Request, Requests};
 use super::systemd::{Notifier, State, feed_watchdog};
+use crate::api::stopped;
 use crate::error::Result;
 use crate::problem::Problem;
 use crate::request::Deadline;
@@ -414,11 +415,6 @@ fn close_failed(notifier: &Notifier, why: String) -> Exit {
     error!("{reason}");
     notifier.status(&reason);
     Exit::Failed(reason)
-}
-
-/// Resolves when `stop` becomes true or its sender is dropped.
-pub async fn stopped(mut stop: Stop) {
-    let _ = stop.wait_for(|stop| *stop).await;
 }
 
 #[cfg(test)]

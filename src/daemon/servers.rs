@@ -9,9 +9,10 @@ use tokio::net::TcpListener;
 use tracing::info;
 
 use super::admin_socket::AdminSocket;
-use super::lifecycle::{ManagedNode, Servers, Stop, stopped};
+use super::lifecycle::{ManagedNode, Servers, Stop};
 use super::listeners::Port;
 use crate::api::server::{grpc, monitoring};
+use crate::api::stopped;
 use crate::error::Result;
 use crate::limits;
 use crate::metrics::Grpc;

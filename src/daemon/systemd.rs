@@ -80,10 +80,7 @@ impl Notifier {
 /// state.
 pub fn one_line(status: &str) -> String {
     let mut line = status.replace(|c: char| c.is_control(), " ");
-    if line.len() > STATUS_BYTES_MAX {
-        let end = (0..=STATUS_BYTES_MAX).rev().find(|at| line.is_char_boundary(*at)).unwrap_or(0);
-        line.truncate(end);
-    }
+    line.truncate(line.floor_char_boundary(STATUS_BYTES_MAX));
     line
 }
 

@@ -155,14 +155,8 @@ fn class_to_wire(class: Class) -> MessageClass {
     }
 }
 
-fn class_from_wire(class: i32) -> Option<Class> {
-    match MessageClass::try_from(class).ok()? {
-        MessageClass::Unspecified => None,
-        MessageClass::Control => Some(Class::Control),
-        MessageClass::Append => Some(Class::Append),
-        MessageClass::Snapshot => Some(Class::Snapshot),
-        MessageClass::Probe => Some(Class::Probe),
-    }
+fn class_from_wire(number: i32) -> Option<Class> {
+    CLASSES.into_iter().find(|class| i32::from(class_to_wire(*class)) == number)
 }
 
 #[cfg(test)]

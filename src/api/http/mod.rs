@@ -52,7 +52,7 @@ pub(super) use port::Shared;
 pub(super) use problem::tls_required;
 #[cfg(test)]
 pub(crate) use request::SINGLE_KEY_METHODS;
-use routing::{Lookup, Route, Table};
+use routing::{Lookup, Table};
 #[cfg(test)]
 pub(crate) use rpc::methods as rpc_methods;
 
@@ -88,15 +88,15 @@ impl Routes {
             let method = access::method(&format!("/rushkv.v1.Kv/{name}")).expect("a test calls each route");
             let service = service.clone();
             let endpoint = Endpoint::new(method, Box::new(move |call| service.clone().call(name, call)));
-            routes.push(Route::new(verb, path, Target::Endpoint(endpoint)));
+            routes.push((verb, path.into(), Target::Endpoint(endpoint)));
         }
         for (name, method) in rpc::methods() {
             let target = Target::Endpoint(Endpoint::new(method, Box::new(|call| rpc::call(call).boxed())));
-            routes.push(Route::new(Verb::POST, &format!("/v1/rpc/{name}"), target));
+            routes.push((Verb::POST, format!("/v1/rpc/{name}"), target));
         }
         if has_console {
             for file in console::FILES {
-                routes.push(Route::new(Verb::GET, file.path(), Target::File(file)));
+                routes.push((Verb::GET, file.path().into(), Target::File(file)));
             }
         }
         Ok(Routes { table: Table::new(routes), shared: Arc::new(shared) })

@@ -13,18 +13,8 @@ use axum::{Extension, Router};
 use futures_util::FutureExt as _;
 use tonic::codegen::Service as _;
 
-pub(super) struct Route<T> {
-    verb: Verb,
-    path: String,
-    target: T,
-}
-
-impl<T> Route<T> {
-    /// `path` is a pattern of axum. A route for `GET` also serves `HEAD`.
-    pub fn new(verb: Verb, path: &str, target: T) -> Route<T> {
-        Route { verb, path: path.to_string(), target }
-    }
-}
+/// A verb, a path and their target. The path is a pattern of axum. A route for `GET` also serves `HEAD`.
+pub(super) type Route<T> = (Verb, String, T);
 
 /// The result of [`Table::find`].
 #[derive(Debug, PartialEq, Eq)]
@@ -48,7 +38,7 @@ impl<T: Clone + Send + Sync + 'static> Table<T> {
     /// Panics if two routes overlap, or if a verb is not a standard one.
     pub fn new(routes: Vec<Route<T>>) -> Table<T> {
         let mut router: Router = Router::new();
-        for Route { verb, path, target } in routes {
+        for (verb, path, target) in routes {
             let filter = MethodFilter::try_from(verb).expect("the verb is a standard one");
             router = router.route(&path, on(filter, move || ready(Extension(target))));
         }
@@ -80,9 +70,9 @@ mod tests {
     #[test]
     fn a_request_finds_its_target_or_the_allowed_verbs() {
         let table = Table::new(vec![
-            Route::new(Verb::GET, "/kv/{*key}", "get"),
-            Route::new(Verb::PUT, "/kv/{*key}", "put"),
-            Route::new(Verb::GET, "/kv", "scan"),
+            (Verb::GET, "/kv/{*key}".into(), "get"),
+            (Verb::PUT, "/kv/{*key}".into(), "put"),
+            (Verb::GET, "/kv".into(), "scan"),
         ]);
         for (verb, uri, expected) in [
             (Verb::GET, "/kv/a//b%ff", Lookup::Found("get")),

@@ -170,15 +170,7 @@ impl Membership {
         crash_point::reached("dissolve.sealed");
         let mut is_written = false;
         for id in state.partitions.keys() {
-            let answer = self
-                .router
-                .leaders
-                .propose(
-                    id.group(),
-                    kv::encode_command(&kv::Command::Seal),
-                    &Call::internal(Instant::now() + STEP_TIMEOUT),
-                )
-                .await?;
+            let answer = self.propose_step(*id, &kv::Command::Seal).await?;
             // Any other response counts as written, which keeps the cluster.
             is_written |= kv::decode_response(&answer).map_err(|error| internal(*id, &error))?
                 != kv::Response::WasWritten(false);
@@ -249,18 +241,16 @@ impl Membership {
         Some(format!("no member of the other cluster can be reached: {why}"))
     }
 
+    async fn propose_step(&self, id: PartitionId, command: &kv::Command) -> Result<bytes::Bytes> {
+        let call = Call::internal(Instant::now() + STEP_TIMEOUT);
+        self.router.leaders.propose(id.group(), kv::encode_command(command), &call).await
+    }
+
     /// Unseals the partitions, and then group 0. If the node crashes in between, group 0 is still sealed, so the next
     /// start resumes the dissolution and can cancel it again.
     async fn cancel_dissolution(&self, state: &meta::State, why: String) -> Result<()> {
         for id in state.partitions.keys() {
-            self.router
-                .leaders
-                .propose(
-                    id.group(),
-                    kv::encode_command(&kv::Command::Unseal),
-                    &Call::internal(Instant::now() + STEP_TIMEOUT),
-                )
-                .await?;
+            self.propose_step(*id, &kv::Command::Unseal).await?;
         }
         crash_point::reached("dissolve.partitions-unsealed");
         self.router.metadata.change(&Command::Unseal, Instant::now() + STEP_TIMEOUT).await?;
