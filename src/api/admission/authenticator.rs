@@ -21,7 +21,7 @@ use crate::access::{Action, Method, Right};
 use crate::api::ControlPlane;
 use crate::budget::fair_share::Share;
 use crate::budget::refusal_log;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::meta::{ANONYMOUS, TokenError, TokenIndex};
 use crate::metrics;
 use crate::runtime::unix_ms;
@@ -228,7 +228,7 @@ impl Authenticator {
         if error == TokenError::Unknown && (may_lag || !(self.knows_all_tokens)()) {
             let message = "this node does not know the user, who may be new: the node can't reach the leader of \
                            the metadata group, or is catching up, or the cluster waits for the end of a restore";
-            return Err(Error::new(Reason::Unavailable, message));
+            return Err(refused(message));
         }
         let Some(token) = token else {
             let message = format!(

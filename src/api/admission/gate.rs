@@ -13,7 +13,7 @@ use super::request_body::CallGrants;
 use super::response;
 use crate::access::{Effect, Lifetime, Method};
 use crate::api::{Backend, ControlPlane};
-use crate::error::{Error, Reason, Result, excerpt};
+use crate::error::{Error, Reason, Result, excerpt, invalid};
 use crate::metrics;
 use crate::transport::{CLUSTER, REQUESTED_CLUSTER};
 
@@ -71,7 +71,7 @@ fn check_idempotency_key(headers: &HeaderMap) -> Result<()> {
     }
     let message = "the header Idempotency-Key is not supported, so a repeated write would take effect twice; use the ETag \
                    of the key as a precondition instead";
-    Err(Error::new(Reason::InvalidArgument, message))
+    invalid(message)
 }
 
 /// gRPC has its preconditions in the request. Ignoring those of HTTP would make a write unconditional.
@@ -81,7 +81,7 @@ fn check_grpc_conditions(headers: &HeaderMap) -> Result<()> {
         && headers.get("content-type").is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
     {
         let message = "If-Match and If-None-Match are headers of the HTTP API; in gRPC, set the precondition of the request";
-        return Err(Error::new(Reason::InvalidArgument, message));
+        return invalid(message);
     }
     Ok(())
 }

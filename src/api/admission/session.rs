@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::authenticator::Authenticator;
 use crate::budget::fair_share::Share;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Result, refused};
 use crate::meta::{Login, TokenIndex};
 use crate::runtime::unix_ms;
 
@@ -66,11 +66,11 @@ impl Session {
 
     /// Fails if the node's users are outdated, so that the token may have been revoked.
     pub(super) fn check_served(&self) -> Result<()> {
-        self.outdated.as_ref().map_or(Ok(()), |why| Err(Error::new(Reason::Unavailable, why)))
+        self.outdated.as_ref().map_or(Ok(()), |why| Err(refused(why)))
     }
 
     pub(super) fn check_not_cut_off(&self) -> Result<()> {
-        self.cut_off.as_ref().map_or(Ok(()), |why| Err(Error::new(Reason::Unavailable, why)))
+        self.cut_off.as_ref().map_or(Ok(()), |why| Err(refused(why)))
     }
 
     /// Looks up the token again, and fails if the user's rules have changed, or if the node has been cut off since.
@@ -84,7 +84,7 @@ impl Session {
         match new.login.user.rules == self.login.user.rules {
             true => Ok(new),
             // The new rules may still allow the call. They are checked when the client retries it.
-            false => Err(Error::new(Reason::Unavailable, "the rules of the user have changed; try again")),
+            false => Err(refused("the rules of the user have changed; try again")),
         }
     }
 

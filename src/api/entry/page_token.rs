@@ -8,7 +8,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::codec::Writer as _;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Result, invalid};
 use crate::limits::KEY_BYTES_MAX;
 
 const TOKEN_VERSION: u8 = 1;
@@ -62,25 +62,22 @@ impl Range {
     /// # Errors
     /// Returns an error if the token does not belong to this range.
     pub fn resume(&self, token: &Bytes) -> Result<Range> {
-        let invalid = |why: &str| {
-            Err(Error::new(
-                Reason::InvalidArgument,
-                format!(
-                    "page_token {why}; pass the token unchanged, with the range, direction and snapshot of its scan"
-                ),
+        let refuse = |why: &str| {
+            invalid(format!(
+                "page_token {why}; pass the token unchanged, with the range, direction and snapshot of its scan"
             ))
         };
         let Some((&version, rest)) = token.split_first() else { return Ok(self.clone()) };
         if version != TOKEN_VERSION {
-            return invalid("has an unsupported version");
+            return refuse("has an unsupported version");
         }
-        let Some((hash, last)) = rest.split_first_chunk::<8>() else { return invalid("is too short") };
+        let Some((hash, last)) = rest.split_first_chunk::<8>() else { return refuse("is too short") };
         if u64::from_le_bytes(*hash) != self.hash() {
-            return invalid("belongs to another scan");
+            return refuse("belongs to another scan");
         }
         let last = token.slice_ref(last);
         if last.is_empty() || last.len() > KEY_BYTES_MAX || !self.contains(&last) {
-            return invalid("contains a key outside the range");
+            return refuse("contains a key outside the range");
         }
         Ok(self.after(&last))
     }
@@ -111,6 +108,7 @@ mod tests {
     use rushkv_protocol::prefix_end;
 
     use super::*;
+    use crate::error::Reason;
 
     fn range(start: &'static [u8], end: &'static [u8], reverse: bool) -> Range {
         let bound = |bytes: &'static [u8]| (!bytes.is_empty()).then(|| Bytes::from_static(bytes));

@@ -16,7 +16,7 @@ use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::api::wire;
 use crate::cluster::status::{ClusterInfo, assessment};
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::proto::v1;
 use crate::proto::v1::cluster_server::Cluster;
 use crate::types::Epoch;
@@ -69,9 +69,8 @@ impl<N: ControlPlane> Cluster for Service<N> {
                 let info = limit.read(self.node.cluster_info()).await?.of_member()?;
                 let found = info.partitions.into_iter().find(|partition| partition.id == id.0);
                 // The routing table may have changed between the two calls.
-                let mut partition = found.ok_or_else(|| {
-                    Error::new(Reason::Unavailable, format!("partition {id} has just moved; try again"))
-                })?;
+                let mut partition =
+                    found.ok_or_else(|| refused(format!("partition {id} has just moved; try again")))?;
                 if !is_monitor {
                     partition = without_state(partition);
                 }

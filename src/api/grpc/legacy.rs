@@ -14,7 +14,7 @@ use crate::api::deadline::Clock;
 use crate::api::entry::{self, Api, Get};
 use crate::budget::deadline::Deadlines;
 use crate::cluster::status::ClusterInfo;
-use crate::error::{Error, Reason, Result, excerpt};
+use crate::error::{Error, Reason, Result, excerpt, invalid};
 use crate::kv::Write;
 use crate::limits::ORIGINAL_CALL_DEADLINE;
 use crate::proto::original::rush_kv_server::RushKv;
@@ -134,7 +134,7 @@ fn join_address(request: &JoinRequest) -> Result<String> {
     let JoinRequest { address: host, port, .. } = request;
     if host.is_empty() || !(1..=65535).contains(port) {
         let message = format!("\"{}\" and {port} are not the host and port of a node", excerpt(host));
-        return Err(Error::new(Reason::InvalidArgument, message));
+        return invalid(message);
     }
     Ok(match host.contains(':') && !host.starts_with('[') {
         true => format!("[{host}]:{port}"),

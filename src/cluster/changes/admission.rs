@@ -4,7 +4,7 @@ use tokio::time::Instant;
 
 use super::change::Change;
 use super::{Changes, Joining, joining};
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::meta::{self, Actor, Command, MemberState, Presence, Setting};
 use crate::proto::v1;
 
@@ -30,9 +30,7 @@ impl Changes {
                 number: number.0,
                 members: self.membership.members(&state),
             }),
-            None => {
-                Err(Error::new(Reason::Unavailable, "the admission has not been applied on this node yet"))
-            }
+            None => Err(refused("the admission has not been applied on this node yet")),
         }
     }
 

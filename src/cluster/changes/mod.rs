@@ -19,7 +19,7 @@ use crate::cluster::membership::bootstrap::standalone_accept::Invitation;
 use crate::cluster::moves::throttle::Throttle;
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::status::ClusterStatus;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::meta::{self, Actor, Command, Presence};
 use crate::peer;
 use crate::proto::v1;
@@ -325,7 +325,7 @@ impl Changes {
                 let why = format!(
                     "node \"{name}\" has not applied the latest changes to the cluster yet; try again"
                 );
-                Error::new(Reason::Unavailable, why)
+                refused(why)
             },
         )
     }

@@ -1,7 +1,7 @@
 //! Handles the calls of a bootstrap, whose senders may not be members yet. This node never forwards them.
 
 use super::Membership;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::proto::v1;
 use crate::types::NodeId;
 use crate::view::{IN_OTHER_CLUSTER, NO_CLUSTER_YET};
@@ -42,7 +42,7 @@ impl Membership {
             self.view.require_cluster()?;
         }
         let message = format!("this address now belongs to another node, \"{}\"", self.options.name);
-        Err(Error::new(Reason::Unavailable, message))
+        Err(refused(message))
     }
 
     /// # Errors

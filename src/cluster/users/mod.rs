@@ -16,7 +16,7 @@ use rushkv_protocol::rpc::HAS_HINT;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::error::{Error, Reason, Result, excerpt};
+use crate::error::{Error, Reason, Result, excerpt, refused};
 use crate::meta::{self, Actor, QuotaUpdate, TokenIndex, User, UserChange};
 use crate::peer;
 use crate::proto::v1;
@@ -345,7 +345,7 @@ impl UserDirectory {
         let read = meta::Command::UpdateUsers { revision: 0, updates: Vec::new(), quotas: Vec::new() };
         // The command changes nothing, so its outcome does not matter to the caller.
         let revision = self.propose(by, APPLY, read, deadline).await.map_err(|error| match error.reason {
-            Reason::OutcomeUnknown => Error::new(Reason::Unavailable, error.message),
+            Reason::OutcomeUnknown => refused(error.message),
             _ => error,
         })?;
         let mut tokens = self.tokens.subscribe();
@@ -354,10 +354,7 @@ impl UserDirectory {
         // The tokens are published from this state, so it is at least as new.
         match self.view.local_member().filter(|_| has_applied) {
             Some(me) => Ok(me.state.borrow().clone()),
-            None => Err(Error::new(
-                Reason::Unavailable,
-                "this node has not applied the latest users yet; try again",
-            )),
+            None => Err(refused("this node has not applied the latest users yet; try again")),
         }
     }
 

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::join::{Channels, HELLO_INTERVAL};
 use super::plan::{PeerCheck, compare_clusters};
 use crate::cluster::membership::Membership;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Result, invalid};
 use crate::problem::{Problem, kinds};
 use crate::supervisor::{Ending, Pulse};
 use crate::types::NodeId;
@@ -115,13 +115,10 @@ impl Membership {
         if let Ok(peer_state) = self.hello(&self.options.advertise_addr).await
             && let Some(other) = peer_state.node.filter(|node| node.disk_id != self.data_dir.disk_id())
         {
-            return Err(Error::new(
-                Reason::InvalidArgument,
-                format!(
-                    "node \"{}\" responds at {}, the address of this node: set advertise_addr (or addr) to \
-                     an address of its own",
-                    other.name, self.options.advertise_addr
-                ),
+            return invalid(format!(
+                "node \"{}\" responds at {}, the address of this node: set advertise_addr (or addr) to \
+                 an address of its own",
+                other.name, self.options.advertise_addr
             ));
         }
         // If no node responds at the recorded address, this node's address has changed.
@@ -133,15 +130,12 @@ impl Membership {
         if !is_copy {
             return Ok(());
         }
-        Err(Error::new(
-            Reason::InvalidArgument,
-            format!(
-                "a node runs at {} on a copy of this data directory, {}, as the same member: stop one of the \
-                 two, and start it with a new data_dir and a node_id of its own; for a staging cluster, see \
-                 docs/operations/outdated-node.md",
-                known.address,
-                self.data_dir.path().display()
-            ),
+        invalid(format!(
+            "a node runs at {} on a copy of this data directory, {}, as the same member: stop one of the \
+             two, and start it with a new data_dir and a node_id of its own; for a staging cluster, see \
+             docs/operations/outdated-node.md",
+            known.address,
+            self.data_dir.path().display()
         ))
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::join::HELLO_INTERVAL;
 use super::standalone::in_use_message;
 use crate::cluster::membership::Membership;
-use crate::error::{Error, Reason, Result, excerpt};
+use crate::error::{Error, Reason, Result, excerpt, refused};
 use crate::hint::REJOIN;
 use crate::meta;
 use crate::proto::v1;
@@ -175,10 +175,7 @@ impl Membership {
                         let node = members.into_iter().find(|member| member.name == name);
                         return Ok(v1::PeerState { node, ..v1::PeerState::default() });
                     }
-                    Error::new(
-                        Reason::Unavailable,
-                        format!("no node responds at {}: {error}", excerpt(address)),
-                    )
+                    refused(format!("no node responds at {}: {error}", excerpt(address)))
                 }
             };
             if Instant::now() + HELLO_INTERVAL >= deadline {
@@ -203,7 +200,7 @@ impl Membership {
             "{} can't reach {name} at {address}: {why}; correct advertise_addr (or addr) of {name}, or open this port",
             self.view.name()
         );
-        Err(Error::new(Reason::Unavailable, message).with(HAS_HINT, true))
+        Err(refused(message).with(HAS_HINT, true))
     }
 
     async fn hello_until(&self, address: &str, deadline: Deadline) -> Result<v1::PeerState> {
@@ -240,7 +237,7 @@ impl Membership {
             }
         }
         let message = format!("{name} is still restarting with an empty data directory; repeat the command");
-        Err(Error::new(Reason::Unavailable, message).with(HAS_HINT, true))
+        Err(refused(message).with(HAS_HINT, true))
     }
 
     /// Returns once the node with this name is a member, or shortly before the deadline. The node restarts with another
