@@ -162,7 +162,7 @@ const HOMES: &[(&str, &[&str])] = &[
             "crates/state/src/meta/",
             "src/lineage/",
             "src/migration/",
-            "src/cluster/membership/bootstrap/intent.rs",
+            "crates/base/src/codec.rs",
             "src/cluster/changes/plan.rs",
             "src/view/identity.rs",
             "src/replicas/saved_feed.rs",
