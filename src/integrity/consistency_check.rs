@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::Integrity;
 use super::quorum::{self, Agreement, others_agree};
 use crate::budget::Call;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::kv::{self, Verdict};
 use crate::peer;
 use crate::proto::v1;
@@ -187,10 +187,7 @@ impl Integrity {
             self.replicas.replica(partition).ok_or_else(|| self.view.no_leader(partition.group()))?;
         // Fail before a `ComputeHash` is written, so that the caller can retry.
         if replica.group.status().joint {
-            return Err(Error::new(
-                Reason::Unavailable,
-                "the voters of the partition are changing; try again",
-            ));
+            return Err(refused("the voters of the partition are changing; try again"));
         }
         let marked = self
             .replicas
@@ -320,10 +317,7 @@ impl Integrity {
         loop {
             let held = self.replicas.replica(partition).filter(|held| held.group.key().replica == replica);
             let held = held.ok_or_else(|| {
-                Error::new(
-                    Reason::Unavailable,
-                    format!("this node has no replica {replica} of partition {partition}"),
-                )
+                refused(format!("this node has no replica {replica} of partition {partition}"))
             })?;
             held.group.condition().may_serve(Service::Current).map_err(|objection| match objection {
                 Objection::Stopped(why) => {
@@ -334,16 +328,11 @@ impl Integrity {
             let applied = applied(&held);
             if applied >= check_index {
                 let keyspace = held.group.stale();
-                let keyspace =
-                    keyspace.map_err(|error| Error::new(Reason::Unavailable, error.to_string()))?;
+                let keyspace = keyspace.map_err(refused)?;
                 let hash = kv::hash_at(&keyspace, check_index)
                     .map_err(|error| self.replicas.read_error(partition, &error))?;
-                return hash.ok_or_else(|| {
-                    Error::new(
-                        Reason::Unavailable,
-                        format!("the replica has no hash for log index {check_index}"),
-                    )
-                });
+                return hash
+                    .ok_or_else(|| refused(format!("the replica has no hash for log index {check_index}")));
             }
             if Instant::now() + HASH_POLL_INTERVAL >= deadline {
                 let message = format!("the replica has applied {applied} of {check_index} log entries");

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::{PeerRequest, Peers};
 use crate::budget::{Call, User, UserHash, hash_of};
-use crate::error::{Error, Reason, Refusal, Result};
+use crate::error::{Error, Reason, Refusal, Result, refused};
 use crate::kv::txn::snapshot::Reading;
 use crate::kv::txn::steps::Step;
 use crate::meta::Login;
@@ -29,7 +29,7 @@ impl Peers {
         match Arc::ptr_eq(user, &current.user) || old.iter().all(|rule| new.contains(rule)) {
             true => Ok(index.users().revision),
             // The new rules may still allow the call. They are checked when the client retries it.
-            false => Err(Error::new(Reason::Unavailable, "the rules of the user have changed; try again")),
+            false => Err(refused("the rules of the user have changed; try again")),
         }
     }
 
@@ -37,7 +37,7 @@ impl Peers {
     pub fn check_rights(&self, kind: Kind, call: &Call) -> Result<()> {
         self.authorize_again(call)?;
         let (User::Client(Some(_)), Kind::Write) = (&call.user, kind) else { return Ok(()) };
-        self.tokens.borrow().cut_off.as_ref().map_or(Ok(()), |why| Err(Error::new(Reason::Unavailable, why)))
+        self.tokens.borrow().cut_off.as_ref().map_or(Ok(()), |why| Err(refused(why)))
     }
 
     /// Checks the rights of the caller again, and returns the revision to send with a request.
@@ -67,7 +67,7 @@ impl Peers {
             return Ok(());
         }
         let message = "the node that received the call lacks changes to the users; try another node";
-        Err(Error::new(Reason::Unavailable, message).because(Refusal::UsersOutdated { revision: own }))
+        Err(refused(message).because(Refusal::UsersOutdated { revision: own }))
     }
 
     /// Returns the name of the user that another node has forwarded a call for.

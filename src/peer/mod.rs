@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -24,6 +24,7 @@ use crate::budget::forward_limit::{ForwardLimit, Lane};
 use crate::codec::encode;
 use crate::error::{Error, Reason, Refusal, Result};
 use crate::kv::txn::{locked_error, steps};
+use crate::meta;
 use crate::meta::TokenIndex;
 use crate::proto::v1;
 use crate::replicas::Local;
@@ -141,6 +142,19 @@ impl Peers {
     /// Sends a request of this node itself to another one.
     pub async fn ask<R: Request>(&self, node: NodeId, request: R, deadline: Deadline) -> Result<R::Response> {
         self.send(node, request, &Call::internal(deadline)).await
+    }
+
+    /// Sends a request of this node itself to all other members. Returns their responses in order.
+    pub async fn ask_others<R: Request + Clone>(
+        &self,
+        state: &meta::State,
+        request: R,
+        deadline: Deadline,
+    ) -> Vec<(NodeId, Result<R::Response>)> {
+        let me = self.view.own_number();
+        let others = Vec::from_iter(state.members.keys().copied().filter(|node| Some(*node) != me));
+        let responses = join_all(others.iter().map(|node| self.ask(*node, request.clone(), deadline))).await;
+        others.into_iter().zip(responses).collect()
     }
 
     /// Sends a request to another node, within the rights and the limits of `call`.

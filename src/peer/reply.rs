@@ -4,18 +4,13 @@ use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
-use prost::Message;
 
 use crate::codec::{decode, encode};
 use crate::error::{Error, Happened, Reason, Refusal, Result};
-use crate::kv::txn::steps::Answer;
-use crate::kv::{self, Record};
+use crate::kv::Record;
 use crate::proto::v1;
 use crate::proto::v1::peer_reply::Outcome;
-use crate::replicas::Confirmed;
-use crate::replicas::quotas::UsageReport;
 use crate::replicas::snapshots::PinnedRecord;
-use crate::request::{FeedResponse, ScanPage};
 use crate::types::PartitionId;
 use crate::waits::{Wait, Waits};
 

@@ -27,7 +27,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::budget::disk_space::Disk;
 use crate::budget::memory::Memory;
 use crate::budget::work::WorkBudget;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::hint::START_OVER;
 use crate::lineage::Lineage;
 use crate::raft::{self, Carrier, Class, Disposal, Inbox, Log, Role, Route};
@@ -206,7 +206,7 @@ impl Replicas {
         let (store, log) = (self.store.clone(), self.wal.log(key));
         let opened =
             raft::Group::open(key, store, log, machine, &self.raft_metrics, self.carrier.clone()).await;
-        opened.map_err(|error| Error::new(Reason::Unavailable, error.to_string()))
+        opened.map_err(refused)
     }
 
     /// Checks that every loop on the request path responds: the core of each Raft group, and the writer of the

@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::budget::Call;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::meta;
 use crate::peer;
 use crate::router::metadata::MetadataGroup;
@@ -146,7 +146,7 @@ impl MetadataGroup {
                 // Even if the outcome is unknown, the command that needs the version has certainly had no effect.
                 Err(error) => {
                     let message = format!("can't raise the cluster version to {needed}: {error}");
-                    return Err(Error::new(Reason::Unavailable, message));
+                    return Err(refused(message));
                 }
             }
         }
@@ -155,19 +155,17 @@ impl MetadataGroup {
     /// Returns the newest cluster version that each member supports. Omits members that do not respond or have been
     /// running for less than `uptime_min`.
     async fn supported_versions(&self, state: &meta::State, uptime_min: Duration) -> BTreeMap<NodeId, u32> {
-        let me = self.view.own_number();
-        let deadline = Instant::now() + QUERY_TIMEOUT;
-        let asked = state.members.keys().map(|number| async move {
-            if Some(*number) == me {
-                let has_run = has_run_for(uptime_min, self.started_at_unix_ms, unix_ms());
-                return has_run.then_some((*number, meta::supported_version()));
-            }
-            let answer = self.peers.ask(*number, peer::Describe {}, deadline).await.ok()?;
+        let answers =
+            self.leaders.peers.ask_others(state, peer::Describe {}, Instant::now() + QUERY_TIMEOUT).await;
+        let others = answers.into_iter().filter_map(|(number, answer)| {
+            let answer = answer.ok()?;
             let started_at = answer.node.map_or(0, |node| node.started_at_unix_ms);
             has_run_for(uptime_min, started_at, answer.clock_unix_ms)
-                .then_some((*number, answer.cluster_version_max))
+                .then_some((number, answer.cluster_version_max))
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        let me =
+            self.view.own_number().filter(|_| has_run_for(uptime_min, self.started_at_unix_ms, unix_ms()));
+        others.chain(me.map(|me| (me, meta::supported_version()))).collect()
     }
 }
 

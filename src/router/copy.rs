@@ -14,20 +14,14 @@ use crate::kv::feed::{Batch, Change, Child, Cursor, Detail, Query, Read, Stop};
 use crate::kv::{self, Keys};
 use crate::limits::BATCH_OPERATIONS_MAX;
 use crate::meta::CHILD_GENERATION;
-use crate::peer::Peers;
 use crate::proto::v1::{self, CopyPosition, ReadChangesRequest, ReadChangesResponse};
-use crate::replicas::Replicas;
 use crate::request::{FeedRequest, FeedResponse, Span};
 use crate::transport::Kind;
 use crate::types::PartitionId;
-use crate::view::ClusterView;
 
 /// What backups, restores and splits need from all partitions.
 #[derive(Debug)]
 pub struct Copies {
-    pub(super) view: Arc<ClusterView>,
-    pub(super) replicas: Arc<Replicas>,
-    pub(super) peers: Arc<Peers>,
     pub(super) leaders: Arc<Leaders>,
     pub(super) feeds: Arc<Feeds>,
     pub(super) transactions: Arc<Transactions>,
@@ -41,7 +35,7 @@ impl Copies {
         call: &Call,
     ) -> Result<ReadChangesResponse> {
         let position = request.position.unwrap_or_default();
-        if self.view.served_cluster()? != position.cluster_id {
+        if self.leaders.view.served_cluster()? != position.cluster_id {
             return Ok(ReadChangesResponse::default());
         }
         let mut cursor = cursor_of(&position);
@@ -55,7 +49,7 @@ impl Copies {
             awaits_locks: false,
         };
         let response = self.read_feed(request, call).await?;
-        self.peers.authorize_again(call)?;
+        self.leaders.peers.authorize_again(call)?;
         let Read::Batch(batch) = response.read else { return Ok(ReadChangesResponse::default()) };
         cursor.advance(&batch);
         let position = with_cursor(position, cursor);
@@ -93,7 +87,7 @@ impl Copies {
         };
         let response = self.read_feed(request, call).await?;
         let Read::Batch(Batch { page: Some(page), .. }) = response.read else {
-            return Err(self.view.moved_error(partition, [].iter()));
+            return Err(self.leaders.view.moved_error(partition, [].iter()));
         };
         let mut all = page.records.into_iter().map(|record| record.key);
         let keys = all.by_ref().take(BATCH_OPERATIONS_MAX).collect();
@@ -111,7 +105,7 @@ impl Copies {
         let command = kv::encode_command(&kv::Command::Import(import));
         match kv::decode_response(&self.leaders.propose(partition.group(), command, call).await?) {
             Ok(kv::Response::Done) => Ok(()),
-            other => Err(self.replicas.refusal(partition, other, [].iter())),
+            other => Err(self.leaders.replicas.refusal(partition, other, [].iter())),
         }
     }
 }

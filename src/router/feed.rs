@@ -10,8 +10,6 @@ use crate::budget::Call;
 use crate::error::Result;
 use crate::kv::feed::{Backfill, Query, Read, Ring};
 use crate::peer;
-use crate::peer::Peers;
-use crate::replicas::Replicas;
 use crate::replicas::feed::WAIT_MAX;
 use crate::request::{BackfillRequest, FeedRequest, FeedResponse};
 use crate::runtime::injected;
@@ -27,8 +25,6 @@ pub(crate) const BACKFILL_INTERVAL: Duration = Duration::from_millis(250);
 /// The feeds of all partitions.
 #[derive(Debug)]
 pub struct Feeds {
-    pub(super) replicas: Arc<Replicas>,
-    pub(super) peers: Arc<Peers>,
     pub(super) leaders: Arc<Leaders>,
 }
 
@@ -40,11 +36,14 @@ impl Feeds {
         let call = &call.until(Instant::now() + CALL_TIMEOUT);
         if injected!(FollowerFeeds)
             && matches!(request.query, Query::Changes { wait: true, .. })
-            && self.replicas.replica(request.partition).is_some()
+            && self.leaders.replicas.replica(request.partition).is_some()
         {
-            return self.replicas.feed_local(request, call).await;
+            return self.leaders.replicas.feed_local(request, call).await;
         }
-        self.leaders.attempt(&*self.replicas, peer::Feed { request: Box::new(request) }, call).await.result
+        self.leaders
+            .attempt(&*self.leaders.replicas, peer::Feed { request: Box::new(request) }, call)
+            .await
+            .result
     }
 
     async fn backfill(&self, partition: PartitionId, ring: &Ring) {
@@ -52,7 +51,7 @@ impl Feeds {
         let Some(others) = self.leaders.other_holders(partition.group()) else { return };
         let mut has_asked_all = true;
         for node in others {
-            if !self.peers.is_connected(node) {
+            if !self.leaders.peers.is_connected(node) {
                 has_asked_all = false;
             } else if let Err(error) = self.backfill_from(node, partition, ring).await {
                 tracing::debug!(%partition, %node, %error, "failed to fetch recent changes");
@@ -74,9 +73,14 @@ impl Feeds {
                 return Ok(());
             }
             let request = BackfillRequest { partition, after, until: floor };
-            match self.peers.ask(node, peer::Backfill { request }, Instant::now() + CALL_TIMEOUT).await? {
+            match self
+                .leaders
+                .peers
+                .ask(node, peer::Backfill { request }, Instant::now() + CALL_TIMEOUT)
+                .await?
+            {
                 Read::Batch(batch) => {
-                    older.push(&batch.changes, &self.replicas.feed_memory);
+                    older.push(&batch.changes, &self.leaders.replicas.feed_memory);
                     after = batch.revision;
                 }
                 Read::Gap { revision } => {
@@ -93,7 +97,7 @@ impl Feeds {
 /// Refills the rings that are empty after a restart or a snapshot. Otherwise, a rolling restart or a move would reset each
 /// watcher that is briefly disconnected.
 pub(crate) async fn backfill_all(feeds: Arc<Feeds>) -> Ending {
-    for (partition, replica) in feeds.replicas.all() {
+    for (partition, replica) in feeds.leaders.replicas.all() {
         feeds.backfill(partition, &replica.feed).await;
     }
     Ok(())

@@ -20,7 +20,7 @@ use super::metrics::Metrics;
 use super::retry::{Moment, PAUSE, Retry, Rule, is_worth_repeating};
 use crate::budget::Call;
 use crate::budget::forward_limit::Lane;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::kv::txn::is_locked_error;
 use crate::peer;
 use crate::peer::{Handler, Peers, Properties, Request};
@@ -214,7 +214,7 @@ impl Leaders {
         }
         let what = format!("{asked} does not respond and is no longer the leader");
         match kind {
-            Kind::Read => Error::new(Reason::Unavailable, what),
+            Kind::Read => refused(what),
             Kind::Write => Error::new(
                 Reason::OutcomeUnknown,
                 format!("{what}; the write may have taken place, or may still take place"),

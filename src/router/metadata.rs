@@ -11,7 +11,6 @@ use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::meta;
 use crate::peer;
-use crate::peer::Peers;
 use crate::runtime::unix_ms;
 use crate::types::GroupId;
 use crate::view::ClusterView;
@@ -20,7 +19,6 @@ use crate::view::ClusterView;
 #[derive(Debug)]
 pub struct MetadataGroup {
     pub(super) view: Arc<ClusterView>,
-    pub(super) peers: Arc<Peers>,
     pub(super) leaders: Arc<Leaders>,
     /// The last failed attempt to raise the cluster version. Locked during each attempt.
     pub(super) version_refusal: tokio::sync::Mutex<Option<FailedRaise>>,

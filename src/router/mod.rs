@@ -82,20 +82,13 @@ impl Router {
         });
         let metadata = Arc::new(MetadataGroup {
             view: view.clone(),
-            peers: peers.clone(),
             leaders: leaders.clone(),
             version_refusal: tokio::sync::Mutex::default(),
             started_at_unix_ms: crate::runtime::unix_ms(),
         });
-        let feeds =
-            Arc::new(Feeds { replicas: replicas.clone(), peers: peers.clone(), leaders: leaders.clone() });
-        let scans = Scans {
-            view: view.clone(),
-            replicas: replicas.clone(),
-            peers: peers.clone(),
-            leaders: leaders.clone(),
-            scan_permits: WorkBudget::new(replicas.memory.scans_max),
-        };
+        let feeds = Arc::new(Feeds { leaders: leaders.clone() });
+        let scans =
+            Scans { leaders: leaders.clone(), scan_permits: WorkBudget::new(replicas.memory.scans_max) };
         let transactions = Arc::new(Transactions {
             view: view.clone(),
             replicas: replicas.clone(),
@@ -105,15 +98,8 @@ impl Router {
             metrics: metrics.clone(),
             silent: Default::default(),
         });
-        let snapshots = Snapshots {
-            view: view.clone(),
-            replicas: replicas.clone(),
-            peers: peers.clone(),
-            leaders: leaders.clone(),
-            transactions: transactions.clone(),
-        };
+        let snapshots = Snapshots { leaders: leaders.clone(), transactions: transactions.clone() };
         let watches = Arc::new(Watches {
-            view: view.clone(),
             leaders: leaders.clone(),
             feeds: feeds.clone(),
             supervisor,
@@ -121,14 +107,8 @@ impl Router {
             tails: watcher::Tails::default(),
             kept_bytes: replicas.feed_memory.response_bytes(),
         });
-        let copies = Copies {
-            view: view.clone(),
-            replicas: replicas.clone(),
-            peers: peers.clone(),
-            leaders: leaders.clone(),
-            feeds: feeds.clone(),
-            transactions: transactions.clone(),
-        };
+        let copies =
+            Copies { leaders: leaders.clone(), feeds: feeds.clone(), transactions: transactions.clone() };
         Ok(Arc::new(Router {
             view,
             replicas,

@@ -28,12 +28,9 @@ use crate::kv;
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
 use crate::peer;
-use crate::peer::Peers;
 use crate::placement;
-use crate::replicas::Replicas;
 use crate::request::{Consistency, ScanPage, ScanQuery};
 use crate::types::{NodeId, PartitionId};
-use crate::view::ClusterView;
 
 /// How long to retry a stale scan if no replica of some partitions can be read. This is long enough for a partition to
 /// be created. If the nodes that hold the replicas are down, the caller finds out before its own timeout.
@@ -50,9 +47,6 @@ struct Part {
 /// The scans that this node has received.
 #[derive(Debug)]
 pub struct Scans {
-    pub(super) view: Arc<ClusterView>,
-    pub(super) replicas: Arc<Replicas>,
-    pub(super) peers: Arc<Peers>,
     pub(super) leaders: Arc<Leaders>,
     /// A scan takes one unit for each node that may send it a page. The budget of the replicas can't cover these: two nodes would each
     /// hold all of it while they wait for the other's.
@@ -72,10 +66,10 @@ impl Scans {
     }
 
     async fn scan_once(&self, query: &ScanQuery, call: &Call) -> Result<ScanPage> {
-        let nodes = self.view.require_cluster()?.state.members.len();
+        let nodes = self.leaders.view.require_cluster()?.state.members.len();
         // Each attempt takes a turn, so that other scans get it while this one waits for a leader.
         let _turn = self.scan_permits.wait_for_turn(Kind::Scan, nodes, call).await?;
-        let cluster = self.view.require_cluster()?;
+        let cluster = self.leaders.view.require_cluster()?;
         let mut partitions = cluster.state.generations();
         let only = only_hash(query).map(|hash| cluster.routing.partition_of(hash));
         partitions.retain(|partition, _| {
@@ -141,7 +135,7 @@ impl Scans {
             return call_pins(&self.leaders, part.leader, request, call).await;
         }
         let groups = Vec::from_iter(part.partitions.keys().copied().map(PartitionId::group));
-        self.leaders.attempt_at(&*self.replicas, part.leader, &groups, request, call).await
+        self.leaders.attempt_at(&*self.leaders.replicas, part.leader, &groups, request, call).await
     }
 }
 

@@ -17,13 +17,12 @@ use crate::error::{Error, Reason, Result, refused};
 use crate::kv::Record;
 use crate::kv::txn::snapshot::{Content, Reading, Scope};
 use crate::peer;
-use crate::peer::{Handler, Peers, Request};
+use crate::peer::{Handler, Request};
 use crate::replicas::Replicas;
 use crate::replicas::snapshots::{PinnedRecord, expired};
 use crate::request::{KeepSnapshot, SnapshotId};
 use crate::runtime::{self, random_id};
 use crate::types::{NodeId, PartitionId};
-use crate::view::ClusterView;
 
 /// How long to wait for a node to close a snapshot. Otherwise, it does so when the snapshot has been idle.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,9 +30,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The calls for snapshots that this node has received. [`Scans`](super::scan::Scans) runs their scans.
 #[derive(Debug, Clone)]
 pub struct Snapshots {
-    pub(super) view: Arc<ClusterView>,
-    pub(super) replicas: Arc<Replicas>,
-    pub(super) peers: Arc<Peers>,
     pub(super) leaders: Arc<Leaders>,
     pub(super) transactions: Arc<Transactions>,
 }
@@ -47,7 +43,7 @@ struct Unfinished<'a> {
 
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
-        let Some((number, cluster)) = self.number.zip(self.snapshots.view.cluster()) else { return };
+        let Some((number, cluster)) = self.number.zip(self.snapshots.leaders.view.cluster()) else { return };
         let id = SnapshotId { number, nodes: cluster.state.members.keys().copied().collect() };
         let snapshots = self.snapshots.clone();
         let mut call = self.call.clone();
@@ -77,7 +73,7 @@ impl Snapshots {
         let id = SnapshotId { number, nodes: by_node.keys().copied().collect() };
         let keep = |(node, indexes)| {
             let keep = KeepSnapshot { id: id.clone(), indexes };
-            self.peers.call(&*self.replicas, node, peer::KeepPins { keep }, call)
+            self.leaders.peers.call(&*self.leaders.replicas, node, peer::KeepPins { keep }, call)
         };
         if try_join_all(by_node.into_iter().map(keep)).await?.contains(&false) {
             return Err(refused("a node has restarted while the snapshot was being opened"));
@@ -88,7 +84,7 @@ impl Snapshots {
 
     /// Returns a part for each partition that can have keys of the scope.
     fn parts(&self, scope: &Scope, number: u64) -> Result<Vec<Part>> {
-        let cluster = self.view.require_cluster()?;
+        let cluster = self.leaders.view.require_cluster()?;
         let mut generations = cluster.state.generations();
         if let Some(tags) = scope.tags() {
             let needed = Vec::from_iter(tags.into_iter().map(|tag| cluster.routing.partition_of(tag)));

@@ -66,7 +66,11 @@ impl Scans {
             partitions.keys().map(|partition| (*partition, self.leaders.replica_targets(*partition).into()));
         let targets = targets.collect();
         let attempt = |target: NodeId, partitions: Generations| async move {
-            let page = self.peers.call(&*self.replicas, target, scan_request(&partitions, query), call).await;
+            let page = self
+                .leaders
+                .peers
+                .call(&*self.leaders.replicas, target, scan_request(&partitions, query), call)
+                .await;
             (target, partitions, page)
         };
         scan_in_turn(partitions, targets, &cluster.routing, call.deadline, attempt).await

@@ -117,14 +117,11 @@ impl ClusterView {
     /// Returns the cluster, or an error if this node does not belong to one yet.
     pub(crate) fn require_cluster(&self) -> Result<Arc<Cluster>> {
         self.cluster().ok_or_else(|| {
-            Error::new(
-                Reason::Unavailable,
-                format!(
-                    "node \"{}\" has no cluster yet: waiting for {}",
-                    self.name,
-                    self.waiting_for.borrow().as_str()
-                ),
-            )
+            refused(format!(
+                "node \"{}\" has no cluster yet: waiting for {}",
+                self.name,
+                self.waiting_for.borrow().as_str()
+            ))
             .with(NO_CLUSTER_YET, true)
             .with(HAS_HINT, true)
         })
@@ -189,15 +186,12 @@ impl ClusterView {
         // This tells the other cluster why its member is missing.
         self.require_member().map_err(|error| error.with(IN_OTHER_CLUSTER, true))?;
         // The caller may pass this error on to a client, whose request is valid.
-        Err(Error::new(
-            Reason::Unavailable,
-            format!(
-                "the request is for cluster {}, but node \"{}\" belongs to cluster {}",
-                excerpt(asked),
-                self.name,
-                local_member.identity.cluster_id
-            ),
-        )
+        Err(refused(format!(
+            "the request is for cluster {}, but node \"{}\" belongs to cluster {}",
+            excerpt(asked),
+            self.name,
+            local_member.identity.cluster_id
+        ))
         .with(IN_OTHER_CLUSTER, true))
     }
 

@@ -2,16 +2,15 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::{Changes, DESCRIBE_TIMEOUT, progress};
-use crate::error::{Error, Reason, Result};
+use crate::error::{Result, invalid};
 use crate::meta::{Actor, Command, MoveControl};
 use crate::peer;
 use crate::proto::v1;
 use crate::raft::Role;
-use crate::types::{Epoch, NodeId, PartitionId};
+use crate::types::{Epoch, PartitionId};
 
 impl Changes {
     /// Pauses, resumes or cancels moves, or finishes a split, on behalf of `by`. Repeated calls have no effect.
@@ -25,8 +24,7 @@ impl Changes {
         by: &Actor,
         deadline: Instant,
     ) -> Result<()> {
-        let missing =
-            |field: &str| Err(Error::new(Reason::InvalidArgument, format!("missing field: {field}")));
+        let missing = |field: &str| invalid(format!("missing field: {field}"));
         let (control, action) = match (request.control(), request.change) {
             (v1::MoveControl::Pause, _) => (MoveControl::Pause, "pause".into()),
             (v1::MoveControl::Resume, _) => (MoveControl::Resume, "resume".into()),
@@ -47,21 +45,15 @@ impl Changes {
         self.view.require_member()?;
         let cluster = self.view.require_cluster()?;
         let state = &cluster.state;
-        let own = self.view.own_number();
-        let deadline = Instant::now() + DESCRIBE_TIMEOUT;
-        let others: Vec<NodeId> =
-            state.members.keys().copied().filter(|number| Some(*number) != own).collect();
-        let answers = join_all(
-            others.iter().copied().map(|number| self.router.peers.ask(number, peer::Describe {}, deadline)),
-        )
-        .await;
+        let answers =
+            self.router.peers.ask_others(state, peer::Describe {}, Instant::now() + DESCRIBE_TIMEOUT).await;
         // A node that has just joined is connected before it can describe itself.
-        let running = (others.into_iter().zip(&answers))
+        let running = (answers.iter())
             .filter(|(number, answer)| answer.is_ok() || self.router.peers.is_connected(*number))
-            .map(|(number, _)| state.members[&number].name.as_str());
+            .map(|(number, _)| state.members[number].name.as_str());
         let running: Vec<&str> = running.chain([self.view.name()]).collect();
         let (mut moves, mut stuck) = (self.led_moves(), self.stuck_partitions());
-        for answer in answers.into_iter().flatten() {
+        for answer in answers.into_iter().flat_map(|(_, answer)| answer) {
             moves.extend(answer.moves);
             stuck.extend(answer.stuck_partitions);
         }

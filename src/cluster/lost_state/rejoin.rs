@@ -85,7 +85,7 @@ impl Membership {
                      or, if that cluster no longer exists, start this node with a new data_dir",
                     self.view.name()
                 );
-                return Err(Error::new(Reason::Unavailable, why).with(HAS_HINT, true));
+                return Err(refused(why).with(HAS_HINT, true));
             }
         }
         Ok(self.removed_from.get())

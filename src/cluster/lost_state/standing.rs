@@ -14,7 +14,7 @@ use rushkv_protocol::address::canonical;
 
 use crate::cluster::membership::Membership;
 use crate::cluster::membership::bootstrap::intent::{FENCE, JOINING};
-use crate::error::{Error, Reason, Result, excerpt, refused};
+use crate::error::{Result, excerpt, invalid, refused};
 use crate::proto::v1;
 use crate::raft::Role;
 use crate::supervisor::{Ending, Pulse};
@@ -187,7 +187,7 @@ impl Membership {
         let (own, name) = (self.view.name(), excerpt(name));
         let why =
             format!("this is node \"{own}\"; run the command on \"{name}\", or give its address with -s");
-        Err(Error::new(Reason::InvalidArgument, why))
+        invalid(why)
     }
 
     async fn write_fence(&self, fence: v1::Fence) -> Result<()> {

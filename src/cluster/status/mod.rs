@@ -18,7 +18,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use rushkv_protocol::address::HostPort;
 use rushkv_protocol::cluster_url::ClusterUrl;
 use tokio::sync::watch;
@@ -28,7 +27,7 @@ use crate::budget::fair_share::Pools;
 use crate::cluster::options::Security;
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::users::expiry;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Result, refused};
 use crate::meta::{self, MemberState, Presence, TokenIndex};
 use crate::peer;
 use crate::problem::{Problem, kinds, name_nodes};
@@ -71,10 +70,7 @@ impl ClusterInfo {
     /// Returns [`Reason::Unavailable`], so that clients ask another node.
     pub fn of_member(self) -> Result<ClusterInfo> {
         match rushkv_protocol::removed(&self.summary) {
-            Some(problem) => {
-                Err(Error::new(Reason::Unavailable, &problem.message)
-                    .with(rushkv_protocol::rpc::HAS_HINT, true))
-            }
+            Some(problem) => Err(refused(&problem.message).with(rushkv_protocol::rpc::HAS_HINT, true)),
             None => Ok(self),
         }
     }
@@ -149,15 +145,12 @@ impl ClusterStatus {
         let local_member = self.view.local_member().ok_or_else(|| self.view.no_leader(GroupId::META))?;
         let state = &cluster.state;
         let deadline = Instant::now() + DESCRIBE_TIMEOUT;
-        let others = state.members.keys().copied().filter(|number| *number != local_member.number());
-        let asked = others.map(|number| async move {
-            (number, self.router.peers.ask(number, peer::Describe {}, deadline).await)
-        });
+        let asked = self.router.peers.ask_others(state, peer::Describe {}, deadline);
         let mut responses: BTreeMap<NodeId, v1::Node> = BTreeMap::new();
         let mut led: BTreeMap<PartitionId, v1::Partition> = BTreeMap::new();
         let mut problems = self.reported_problems();
         let mut unreachable = Vec::new();
-        for (number, answer) in join_all(asked).await {
+        for (number, answer) in asked.await {
             match answer {
                 Ok(answer) => {
                     let name = self.view.member_name(number);
@@ -297,7 +290,7 @@ impl ClusterStatus {
                 true => format!("node \"{name}\" is no longer a member of its cluster"),
                 false => format!("node \"{name}\" does not know yet that it is a member"),
             };
-            Error::new(Reason::Unavailable, why)
+            refused(why)
         })?;
         let replicas = self.replicas.all();
         let led: Vec<PartitionId> = replicas
@@ -483,6 +476,7 @@ fn match_of(replica: ReplicaId, here: ReplicaId, status: &raft::Status) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Reason;
 
     #[test]
     fn an_unreachable_node_is_identified_only_by_its_name() {

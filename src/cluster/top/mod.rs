@@ -8,7 +8,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -143,14 +142,14 @@ impl Top {
     pub async fn of_cluster(&self) -> Result<v1::TopResponse> {
         let state = self.view.metadata()?;
         let deadline = Instant::now() + REPORT_TIMEOUT;
-        let others = state.members.iter().filter(|(_, member)| member.name != self.view.name());
-        let reports = others.map(|(node, member)| async {
-            let missing = v1::NodeLoad { node: member.name.clone(), ..v1::NodeLoad::default() };
-            let report = self.peers.ask(*node, peer::Top {}, deadline).await;
-            report.unwrap_or(v1::TopResponse { nodes: vec![missing], ..v1::TopResponse::default() })
-        });
+        let reports =
+            self.peers.ask_others(&state, peer::Top {}, deadline).await.into_iter().map(|(node, report)| {
+                let missing =
+                    v1::NodeLoad { node: state.members[&node].name.clone(), ..v1::NodeLoad::default() };
+                report.unwrap_or(v1::TopResponse { nodes: vec![missing], ..v1::TopResponse::default() })
+            });
         let mut top = self.of_node();
-        for v1::TopResponse { users, keys, partitions, slow_calls, nodes } in join_all(reports).await {
+        for v1::TopResponse { users, keys, partitions, slow_calls, nodes } in reports {
             top.users.extend(users);
             top.keys.extend(keys);
             top.partitions.extend(partitions);

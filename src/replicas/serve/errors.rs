@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::codec::Malformed;
-use crate::error::{Error, Reason, Refusal, Result};
+use crate::error::{Error, Reason, Refusal, Result, refused};
 use crate::kv;
 use crate::kv::txn::locked_error;
 use crate::raft::ProposeError;
@@ -33,14 +33,13 @@ impl Replicas {
                      again shortly",
                     self.view.name()
                 );
-                Error::new(Reason::Unavailable, message)
+                refused(message)
             }
             Ok(kv::Response::Halted) => halted_error(partition),
             Ok(kv::Response::Moved) => self.view.moved_error(partition, keys),
-            Ok(kv::Response::Misplaced) => Error::new(
-                Reason::Unavailable,
-                format!("partition {partition} is changing its leader or members"),
-            ),
+            Ok(kv::Response::Misplaced) => {
+                refused(format!("partition {partition} is changing its leader or members"))
+            }
             Ok(_) => Error::new(Reason::Internal, format!("partition {partition} answered another command")),
             Err(error) => Error::new(Reason::Internal, error.to_string()),
         }
@@ -101,11 +100,8 @@ impl Replicas {
     }
 
     pub(in crate::replicas) fn no_replica(&self, partition: PartitionId) -> Error {
-        Error::new(
-            Reason::Unavailable,
-            format!("node \"{}\" holds no replica of partition {partition}", self.view.name()),
-        )
-        .with(PARTITION, partition.0)
+        refused(format!("node \"{}\" holds no replica of partition {partition}", self.view.name()))
+            .with(PARTITION, partition.0)
     }
 
     /// Returns the error for a call to a replica that is not the leader. Its metadata names the leader, so that the

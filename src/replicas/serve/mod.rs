@@ -10,7 +10,7 @@ mod writes;
 
 use bytes::Bytes;
 
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::kv::Write;
 use crate::raft::{Group, Keyspace, KeyspaceView, Objection, ReadError, Service};
 use crate::replicas::{LocalReplica, Replica, Replicas};
@@ -159,9 +159,7 @@ impl Replicas {
             ReadError::Damaged(_) => {
                 Error::new(Reason::ReplicaCorrupted, format!("partition {partition}: {error}"))
             }
-            ReadError::NoQuorum | ReadError::Stopped(_) => {
-                Error::new(Reason::Unavailable, format!("partition {partition}: {error}"))
-            }
+            ReadError::NoQuorum | ReadError::Stopped(_) => refused(format!("partition {partition}: {error}")),
             ReadError::Deadline => Error::new(
                 Reason::DeadlineExceeded,
                 format!("the deadline passed while partition {partition} was confirming its leader"),

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::budget::Call;
 use crate::codec::Malformed;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, invalid, refused};
 use crate::kv::{self, Outcome, Write};
 use crate::meta;
 use crate::raft::{Demand, Needs, Procedure, ProposeError, Recalled, Request};
@@ -43,7 +43,7 @@ impl Replicas {
         // The proposer has checked this, too. If the result differs, this node has not applied all entries yet, and
         // the proposer tries again.
         let allowed = local_member.state.borrow().allows(decoded.needed_version());
-        allowed.map_err(|why| Error::new(Reason::Unavailable, why))?;
+        allowed.map_err(refused)?;
         set_time(&mut decoded, unix_ms());
         let answer = local_member.meta.propose(meta::encode_command(&decoded), call.deadline).await;
         answer.map_err(|error| self.proposal_error(group, error))
@@ -99,21 +99,18 @@ impl Replicas {
         }
         if let kv::Command::Assign(_) | kv::Command::RaiseRevisions(_) | kv::Command::Lift(_) = command {
             let message = "only the leader of a partition proposes its range";
-            return Err(Error::new(Reason::InvalidArgument, message));
+            return invalid(message);
         }
         if let kv::Command::RemoveExpired(_) = command {
             let message = "only the leader of a partition removes its expired records";
-            return Err(Error::new(Reason::InvalidArgument, message));
+            return invalid(message);
         }
         if let kv::Command::Decided(_)
         | kv::Command::Prepared(_)
         | kv::Command::Finished(_)
         | kv::Command::Forget(_) = command
         {
-            return Err(Error::new(
-                Reason::InvalidArgument,
-                "only the leader of a partition decides a transaction",
-            ));
+            return invalid("only the leader of a partition decides a transaction");
         }
         let mut charge = Charge::default();
         if let kv::Command::Writes(ops) = &command {

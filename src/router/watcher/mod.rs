@@ -45,7 +45,7 @@ use super::leaders::Leaders;
 use super::metrics::Metrics;
 use super::retry::PAUSE;
 use crate::budget::Call;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, refused};
 use crate::kv::Keys;
 use crate::kv::feed::{Change, Detail, Effect, Read};
 use crate::limits::check_size;
@@ -53,7 +53,6 @@ use crate::proto::v1::{Event, WatchResponse};
 use crate::runtime::injected;
 use crate::supervisor::Supervisor;
 use crate::types::PartitionId;
-use crate::view::ClusterView;
 
 /// How often an idle watcher gets its position. Without it, the position would become too old to resume from.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
@@ -70,7 +69,7 @@ const PARTITION_BYTES: usize = 512;
 
 fn no_contact(partition: PartitionId, cause: Option<&Error>) -> Error {
     let cause = cause.map_or("its leader does not respond", |error| &error.message);
-    Error::new(Reason::Unavailable, format!("the watch has lost contact with partition {partition}: {cause}"))
+    refused(format!("the watch has lost contact with partition {partition}: {cause}"))
 }
 
 /// Returns the memory that an event needs, which is more than its encoded size.
@@ -124,7 +123,6 @@ struct Source {
 /// What the watchers on this node share.
 #[derive(Debug)]
 pub struct Watches {
-    pub(super) view: Arc<ClusterView>,
     pub(super) supervisor: Arc<Supervisor>,
     pub(super) leaders: Arc<Leaders>,
     pub(super) feeds: Arc<Feeds>,
@@ -148,7 +146,7 @@ impl Watches {
         let keys =
             Keys { start: Bytes::copy_from_slice(&keys.start), end: Bytes::copy_from_slice(&keys.end) };
         let given = std::mem::take(&mut options.position);
-        let cluster = self.view.require_cluster()?;
+        let cluster = self.leaders.view.require_cluster()?;
         let scope = Scope::new(&cluster.state.cluster_id, keys, options.changes_only);
         let resumed = if given.is_empty() { None } else { Position::decode(&given, &scope)? };
         let phase = if resumed.is_some() || given.is_empty() { Phase::CatchingUp } else { Phase::Lost };
@@ -241,7 +239,7 @@ impl Watcher {
 
     /// Starts again with the current partitions, and returns the response that says so.
     fn reset(&mut self) -> Result<WatchResponse> {
-        let cluster = self.watches.view.require_cluster()?;
+        let cluster = self.watches.leaders.view.require_cluster()?;
         self.position = Position::start(&cluster, &self.scope);
         self.phase = Phase::CatchingUp;
         self.subscribe()?;

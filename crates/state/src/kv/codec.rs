@@ -4,8 +4,7 @@ use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use rushkv_base::codec::{Malformed, decode, encode, verified};
 use rushkv_protocol::Etag;
 
-use super::StateError;
-use super::{Command, Record, Response};
+use super::{Command, Record, Response, StateError};
 
 /// The value that the engine stores for a key: its record or, after a delete, a tombstone until the next checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -14,10 +14,9 @@ use rushkv_base::disk::ignore_missing;
 
 use super::internals::{Stored, StoredValue, TableFile, is_intact_block, keyspace_in_catalog};
 use super::journal::{self, Item};
-use super::journal_starts;
 use super::trees::{LIST_KEY, ROOT_ID, listed_prefixes, name};
 use super::version::{Archive, ListedTable, Version, in_file, invalid};
-use super::{FjallError, convert};
+use super::{FjallError, convert, journal_starts};
 use crate::Result;
 use crate::durable_mark::DurableMark;
 

@@ -291,12 +291,8 @@ impl Job {
             let (free, reserve) = if *replica == self.replica.group.key().replica {
                 (self.replicas.disk.free_bytes(), self.replicas.disk.reserve_bytes)
             } else if self.router.peers.is_connected(node) {
-                let answer = self
-                    .router
-                    .peers
-                    .ask(node, peer::Describe {}, Instant::now() + SPACE_INTERVAL / 2)
-                    .await
-                    .ok()?;
+                let deadline = Instant::now() + SPACE_INTERVAL / 2;
+                let answer = self.router.peers.ask(node, peer::Describe {}, deadline).await.ok()?;
                 (answer.node?.disk_free_bytes, answer.disk_reserve_bytes)
             } else {
                 return None;
