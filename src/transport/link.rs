@@ -1,11 +1,11 @@
 //! An outgoing link: the queue of messages for one peer and message class, and the callers that wait for responses.
 //!
 //! There is no task between a caller and the connection. A caller adds its message to the queue. Whenever the
-//! connection has capacity, it takes the next frame of messages from the queue ([`Requests`]). Messages that have
+//! connection has capacity, it takes the next frame of messages from the queue ([`Link::requests`]). Messages that have
 //! queued up in the meantime are sent together, and no message ever waits for a timer.
 //!
 //! ```text
-//! send -> [queue] -> Requests (polled by HTTP/2 as its window allows) -> peer
+//! send -> [queue] -> requests (polled by HTTP/2 as its window allows) -> peer
 //! caller <- [callers] <- complete <- task of the session <------------- peer
 //! ```
 
@@ -16,8 +16,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::Stream;
 use futures_util::future::BoxFuture;
+use futures_util::{Stream, StreamExt as _, stream};
 use parking_lot::{Mutex, MutexGuard};
 use rushkv_protocol::multiplexer::Multiplexer;
 use tokio::sync::{Notify, oneshot};
@@ -186,7 +186,7 @@ impl Link {
     }
 
     /// Starts an attempt to connect. If `first` is true, messages are queued until the attempt succeeds or fails.
-    /// Returns the session number, which [`Requests`] and [`Link::up`] need.
+    /// Returns the session number, which [`Link::requests`] and [`Link::up`] need.
     pub(super) fn begin(&self, first: bool) -> u64 {
         let mut state = self.state();
         if first && matches!(state.phase, Phase::Down(_)) {
@@ -292,6 +292,16 @@ impl Link {
         (self.options.stall(self.class) / 4).clamp(Duration::from_millis(10), Duration::from_secs(1))
     }
 
+    /// Returns the request stream of one session. It starts with the handshake, and ends with the session.
+    pub(super) fn requests(
+        self: Arc<Link>,
+        session: u64,
+        opening: v1::Handshake,
+    ) -> impl Stream<Item = v1::Frame> {
+        let opening = v1::Frame { handshake: Some(opening), ..v1::Frame::default() };
+        stream::iter([opening]).chain(stream::poll_fn(move |cx| self.poll_frame(session, cx)))
+    }
+
     /// Returns the next frame to send in `session`, or `None` if the session has ended.
     fn poll_frame(&self, session: u64, cx: &mut Context<'_>) -> Poll<Option<v1::Frame>> {
         let mut state = self.state();
@@ -343,33 +353,6 @@ pub(super) fn to_wire(request: u64, route: Route, body: Bytes) -> v1::Message {
 /// Converts a count to a gauge value.
 fn count(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
-}
-
-/// The request stream of one session. It starts with the handshake, and ends with the session.
-#[derive(Debug)]
-pub(super) struct Requests {
-    link: Arc<Link>,
-    session: u64,
-    opening: Option<v1::Handshake>,
-}
-
-impl Requests {
-    pub(super) fn new(link: Arc<Link>, session: u64, opening: v1::Handshake) -> Requests {
-        Requests { link, session, opening: Some(opening) }
-    }
-}
-
-impl Stream for Requests {
-    type Item = v1::Frame;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<v1::Frame>> {
-        match self.opening.take() {
-            Some(opening) => {
-                Poll::Ready(Some(v1::Frame { handshake: Some(opening), ..v1::Frame::default() }))
-            }
-            None => self.link.poll_frame(self.session, cx),
-        }
-    }
 }
 
 /// A future that resolves to the response. If the future is dropped, the response is ignored, but the message may still

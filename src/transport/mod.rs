@@ -25,6 +25,7 @@
 //! | `dial` | connections, their settings and TLS |
 //! | `resolver` | lookups of names, and their last known addresses |
 //! | `rate_limit` | limits how fast snapshots are sent and received |
+//! | `news` | what every frame says about its sender |
 //! | `users_revision` | the revision of the users, which every frame carries |
 //! | `leader_contact` | when this node last had word from the leader of group 0 |
 //! | `impairments` | what the nodes report about their disks and links |
@@ -38,6 +39,7 @@ mod impairments;
 mod leader_contact;
 mod link;
 mod metrics;
+mod news;
 mod options;
 mod rate_limit;
 mod resolver;
@@ -71,6 +73,7 @@ use crate::types::NodeId;
 pub use calls::{Forward, Traffic};
 use handshake::{CLASSES, Local, index};
 use link::Link;
+use news::News;
 use rate_limit::RateLimit;
 use server::IncomingStreams;
 use session::{LastRefusal, Target};
@@ -105,10 +108,7 @@ pub struct Transport {
     reached: watch::Sender<ConnectionCounts>,
     outgoing_rate: RateLimit,
     incoming_rate: Arc<RateLimit>,
-    users_revision: Arc<UsersRevision>,
-    leader_contact: Arc<LeaderContact>,
-    impairments: Arc<Impairments>,
-    lineage: Arc<Lineage>,
+    news: Arc<News>,
 }
 
 /// For each peer, the number of connections that have been established to it for log entries ([`Class::Append`]).
@@ -147,23 +147,25 @@ impl Transport {
             reached: watch::Sender::default(),
             outgoing_rate: RateLimit::default(),
             incoming_rate: Arc::default(),
-            users_revision: Arc::default(),
-            leader_contact: Arc::default(),
-            impairments: Arc::default(),
-            lineage,
+            news: Arc::new(News {
+                users_revision: UsersRevision::default(),
+                leader_contact: LeaderContact::default(),
+                impairments: Impairments::default(),
+                lineage,
+            }),
         })
     }
 
     pub fn users_revision(&self) -> &UsersRevision {
-        &self.users_revision
+        &self.news.users_revision
     }
 
     pub fn leader_contact(&self) -> &LeaderContact {
-        &self.leader_contact
+        &self.news.leader_contact
     }
 
     pub fn impairments(&self) -> &Impairments {
-        &self.impairments
+        &self.news.impairments
     }
 
     /// Returns the numbers of all peers.
@@ -185,7 +187,7 @@ impl Transport {
     /// Sets the identity of this node. Before the first call, nothing is sent and every handshake is rejected. When the
     /// identity changes, all connections are replaced.
     pub fn set_local(&self, cluster_id: &str, number: NodeId) {
-        self.lineage.set_cluster(cluster_id);
+        self.news.lineage.set_cluster(cluster_id);
         let new = Arc::new(Local { cluster_id: cluster_id.to_string(), number });
         let changed = self.local.send_if_modified(|local| {
             let changed = local.as_ref() != Some(&new);
@@ -208,7 +210,7 @@ impl Transport {
 
     /// Returns whether this node may forward calls to its peers: see [`Lineage::may_forward`].
     pub fn may_forward(&self) -> bool {
-        self.lineage.may_forward()
+        self.news.lineage.may_forward()
     }
 
     fn local(&self) -> Option<Arc<Local>> {
@@ -277,10 +279,7 @@ impl Transport {
             local: self.local.subscribe(),
             refusal: LastRefusal::default(),
             reached: self.reached.clone(),
-            users_revision: self.users_revision.clone(),
-            leader_contact: self.leader_contact.clone(),
-            impairments: self.impairments.clone(),
-            lineage: self.lineage.clone(),
+            news: self.news.clone(),
         });
         let links =
             CLASSES.map(|class| Link::new(number, class, self.options, self.metrics.outgoing(number, class)));

@@ -18,12 +18,13 @@ use futures_util::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::Transport;
 use super::handshake::{self, Accepted};
 use super::link::to_wire;
 use super::metrics::Incoming;
+use super::news::News;
 use super::options::Options;
 use super::rate_limit::RateLimit;
-use super::{Impairments, LeaderContact, Transport, UsersRevision};
 use crate::error::excerpt;
 use crate::limits::{PEER_FRAME_BYTES, PEER_FRAME_MESSAGES_MAX, PEER_MESSAGE_BYTES_MAX};
 use crate::lineage::{Lineage, PeerRun};
@@ -87,8 +88,8 @@ impl v1::transport_server::Transport for Server {
             }
         };
         let Accepted { from, class, protocol } = accepted;
-        let peer = transport.lineage.accept(from, &theirs.greeting).ok();
-        let greeting = durable_greeting(&transport.lineage, from).await?;
+        let peer = transport.news.lineage.accept(from, &theirs.greeting).ok();
+        let greeting = durable_greeting(&transport.news.lineage, from).await?;
         let incoming = Arc::new(IncomingStream {
             from,
             class,
@@ -96,10 +97,7 @@ impl v1::transport_server::Transport for Server {
             options: transport.options,
             metrics: transport.metrics.incoming(from, class),
             snapshot_rate: transport.incoming_rate.clone(),
-            users_revision: transport.users_revision.clone(),
-            leader_contact: transport.leader_contact.clone(),
-            impairments: transport.impairments.clone(),
-            lineage: transport.lineage.clone(),
+            news: transport.news.clone(),
             peer,
             state: Mutex::new(State::Open(Box::new(Open {
                 opening: Some(handshake::offer(&local, from, class, greeting)),
@@ -115,7 +113,7 @@ impl v1::transport_server::Transport for Server {
             transport.metrics.refused("outdated");
             return Ok(Response::new(Answers { incoming, transport: transport.clone() }));
         }
-        transport.users_revision.report(users_revision);
+        transport.news.users_revision.report(users_revision);
         tracing::debug!(peer = %from, class = handshake::name(class), protocol, "accepted a connection");
         transport.incoming.replace(&incoming);
         // Check again, because the transport may have been stopped, or the identity of this node may have changed,
@@ -189,10 +187,7 @@ pub(super) struct IncomingStream {
     options: Options,
     metrics: Incoming,
     snapshot_rate: Arc<RateLimit>,
-    users_revision: Arc<UsersRevision>,
-    leader_contact: Arc<LeaderContact>,
-    impairments: Arc<Impairments>,
-    lineage: Arc<Lineage>,
+    news: Arc<News>,
     /// `None` if the peer was refused.
     peer: Option<PeerRun>,
     state: Mutex<State>,
@@ -258,14 +253,7 @@ impl IncomingStream {
     }
 
     fn frame(&self, handshake: Option<v1::Handshake>, messages: Vec<v1::Message>) -> v1::Frame {
-        v1::Frame {
-            handshake,
-            messages,
-            users_revision: self.users_revision.own(),
-            last_batch: self.lineage.last_batch(),
-            impairment: self.impairments.to_send(self.class),
-            leader_word: self.leader_contact.to_send(self.class),
-        }
+        self.news.add_to(v1::Frame { handshake, messages, ..v1::Frame::default() }, self.class)
     }
 
     /// Reads requests as long as there is capacity, and collects the responses that are ready.
@@ -313,7 +301,7 @@ impl IncomingStream {
     }
 
     /// Passes the messages of a frame to the inbox in order. If one of them is invalid, none is delivered.
-    fn deliver(&self, open: &mut Open, frame: v1::Frame) -> Result<(), String> {
+    fn deliver(&self, open: &mut Open, mut frame: v1::Frame) -> Result<(), String> {
         if frame.handshake.is_some() {
             return Err("a second handshake".to_string());
         }
@@ -341,12 +329,7 @@ impl IncomingStream {
                 ));
             }
         }
-        self.users_revision.report(frame.users_revision);
-        self.leader_contact.receive(self.class, frame.leader_word);
-        self.impairments.receive(self.from, frame.impairment);
-        if let Some(peer) = self.peer {
-            self.lineage.witness(peer, frame.last_batch);
-        }
+        self.news.take_from(&mut frame, self.class, self.from, self.peer);
         self.metrics.frames.inc();
         self.metrics.messages.inc_by(count as u64);
         let mut bytes = 0;

@@ -11,13 +11,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::{Code, Status, Streaming};
 
+use super::ConnectionCounts;
 use super::dial::{CloseGuard, Dialer};
 use super::handshake::{self, Local, name};
-use super::link::{Link, Requests};
+use super::link::Link;
+use super::news::News;
 use super::options::Options;
-use super::{ConnectionCounts, Impairments, LeaderContact, UsersRevision};
 use crate::limits::PEER_FRAME_BYTES_MAX;
-use crate::lineage::{Lineage, PeerRun};
+use crate::lineage::PeerRun;
 use crate::proto::v1;
 use crate::proto::v1::transport_client::TransportClient;
 use crate::raft::Class;
@@ -32,10 +33,7 @@ pub(super) struct Target {
     pub local: watch::Receiver<Option<Arc<Local>>>,
     pub refusal: LastRefusal,
     pub reached: watch::Sender<ConnectionCounts>,
-    pub users_revision: Arc<UsersRevision>,
-    pub leader_contact: Arc<LeaderContact>,
-    pub impairments: Arc<Impairments>,
-    pub lineage: Arc<Lineage>,
+    pub news: Arc<News>,
 }
 
 /// Keeps `link` connected until the transport is dropped. To stop earlier, abort the task.
@@ -184,18 +182,11 @@ impl Session {
             .map_err(|_| late("no connection", connect_timeout))?
             .map_err(|error| Failure::Failed(causes(&error)))?;
         let shake = async {
-            let offer = handshake::offer(me, link.peer, link.class, target.lineage.greeting(Some(link.peer)));
-            let lineage = target.lineage.clone();
-            let revision = target.users_revision.clone();
-            let leader_contact = target.leader_contact.clone();
-            let (impairments, class) = (target.impairments.clone(), link.class);
-            let requests = Requests::new(link.clone(), number, offer).map(move |frame| v1::Frame {
-                users_revision: revision.own(),
-                last_batch: lineage.last_batch(),
-                impairment: impairments.to_send(class),
-                leader_word: leader_contact.to_send(class),
-                ..frame
-            });
+            let offer =
+                handshake::offer(me, link.peer, link.class, target.news.lineage.greeting(Some(link.peer)));
+            let news = target.news.clone();
+            let class = link.class;
+            let requests = link.clone().requests(number, offer).map(move |frame| news.add_to(frame, class));
             let mut answers = TransportClient::new(channel)
                 .max_decoding_message_size(PEER_FRAME_BYTES_MAX)
                 .max_encoding_message_size(PEER_FRAME_BYTES_MAX)
@@ -210,7 +201,7 @@ impl Session {
                 })?;
             let accepted = handshake::check_answer(me, link.peer, link.class, &theirs)
                 .map_err(|refusal| Failure::Refused(refusal.to_string()))?;
-            let peer = target.lineage.connected(link.peer, &theirs.greeting).map_err(|refused| {
+            let peer = target.news.lineage.connected(link.peer, &theirs.greeting).map_err(|refused| {
                 Failure::Refused(match theirs.greeting.is_empty() {
                     true => {
                         "the peer's release is too old for this node; see docs/operations/upgrade.md".into()
@@ -218,7 +209,7 @@ impl Session {
                     false => refused.to_string(),
                 })
             })?;
-            target.users_revision.report(revision);
+            target.news.users_revision.report(revision);
             Ok((accepted.protocol, peer, answers))
         };
         let (protocol, peer, answers) = tokio::time::timeout(options.handshake_timeout, shake)
@@ -234,11 +225,8 @@ impl Session {
         loop {
             tokio::select! {
                 frame = self.answers.message() => match frame {
-                    Ok(Some(frame)) if frame.handshake.is_none() => {
-                        target.users_revision.report(frame.users_revision);
-                        target.leader_contact.receive(link.class, frame.leader_word);
-                        target.lineage.witness(self.peer, frame.last_batch);
-                        target.impairments.receive(link.peer, frame.impairment);
+                    Ok(Some(mut frame)) if frame.handshake.is_none() => {
+                        target.news.take_from(&mut frame, link.class, link.peer, Some(self.peer));
                         link.complete(self.number, frame.messages);
                     }
                     Ok(Some(_)) => return "the peer sent a second handshake".to_string(),
