@@ -107,7 +107,7 @@ pub(crate) async fn run(integrity: Arc<Integrity>, pulse: Pulse, metrics: Metric
             .wait(timeout(Duration::from_secs(2), integrity.replicas.scrub_requests.notify.notified()))
             .await;
         let PendingChecks { all, unreadable } =
-            std::mem::take(&mut *integrity.replicas.scrub_requests.lock());
+            std::mem::take(&mut *integrity.replicas.scrub_requests.pending.lock());
         let replicas = integrity.replicas.all();
         for (partition, replica) in replicas.iter().filter(|(partition, _)| unreadable.contains(partition)) {
             check(&integrity, *partition, replica, &metrics).await;

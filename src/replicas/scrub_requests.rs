@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::types::PartitionId;
@@ -11,7 +11,7 @@ use crate::types::PartitionId;
 #[derive(Debug, Default)]
 pub(crate) struct ScrubRequests {
     pub(crate) notify: Notify,
-    pending: Mutex<PendingChecks>,
+    pub(crate) pending: Mutex<PendingChecks>,
 }
 
 #[derive(Debug, Default)]
@@ -22,18 +22,14 @@ pub(crate) struct PendingChecks {
 }
 
 impl ScrubRequests {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, PendingChecks> {
-        self.pending.lock()
-    }
-
     pub(crate) fn all(&self) {
-        self.lock().all = true;
+        self.pending.lock().all = true;
         self.notify.notify_one();
     }
 
     /// Requests a check of one partition. Returns false if a request for it is already pending.
     pub(crate) fn check(&self, partition: PartitionId) -> bool {
-        let is_new = self.lock().unreadable.insert(partition);
+        let is_new = self.pending.lock().unreadable.insert(partition);
         self.notify.notify_one();
         is_new
     }

@@ -4,8 +4,6 @@
 //! The handshake detects nodes that were moved or wiped, or that belong to another cluster, before any of their
 //! messages is read. It contains no secret, so it protects against mistakes but not against attacks.
 
-use std::fmt;
-
 use bytes::Bytes;
 
 use crate::limits::ID_BYTES_MAX;
@@ -36,17 +34,12 @@ pub(super) struct Accepted {
 }
 
 /// The reason why a handshake was rejected.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{why}")]
 pub(super) struct Rejection {
     /// One of [`REASONS`]. It is used as a metric label.
     pub reason: &'static str,
     pub why: String,
-}
-
-impl fmt::Display for Rejection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)
-    }
 }
 
 /// All possible values of [`Rejection::reason`].
@@ -133,12 +126,7 @@ pub(super) const CLASSES: [Class; 4] = [Class::Control, Class::Append, Class::Sn
 
 /// Returns the position of a class in [`CLASSES`].
 pub(super) fn index(class: Class) -> usize {
-    match class {
-        Class::Control => 0,
-        Class::Append => 1,
-        Class::Snapshot => 2,
-        Class::Probe => 3,
-    }
+    class as usize
 }
 
 /// Returns the name of a class in metrics and log messages.

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _, stream};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rushkv_protocol::multiplexer::Multiplexer;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
@@ -99,10 +99,6 @@ impl Link {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Sends a message: see [`crate::raft::Carrier::send`].
     pub(super) fn send(self: &Arc<Link>, route: Route, message: Bytes) -> BoxFuture<'static, SendResult> {
         let len = message.len();
@@ -110,7 +106,7 @@ impl Link {
             let why = format!("the message is {len} bytes; the limit is {PEER_MESSAGE_BYTES_MAX}");
             return Box::pin(std::future::ready(Err(CarrierError::Refused(why))));
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // The queue is emptied when a connection ends, so a message never waits for one with an older protocol.
         let protocol = if let Phase::Up(protocol) = state.phase { protocol } else { PROTOCOL_MIN };
         if needed_protocol(&message) > protocol {
@@ -165,7 +161,7 @@ impl Link {
 
     /// Waits for room in the queue: see [`crate::raft::Carrier::wait_for_room`].
     pub(super) fn wait_for_room(self: &Arc<Link>) -> Option<BoxFuture<'static, ()>> {
-        if !self.is_crowded(&self.state()) {
+        if !self.is_crowded(&self.state.lock()) {
             return None;
         }
         let link = self.clone();
@@ -173,7 +169,7 @@ impl Link {
             loop {
                 // Create this future before the check, so that it receives all later notifications.
                 let room = link.room.notified();
-                if !link.is_crowded(&link.state()) {
+                if !link.is_crowded(&link.state.lock()) {
                     return;
                 }
                 room.await;
@@ -188,7 +184,7 @@ impl Link {
     /// Starts an attempt to connect. If `first` is true, messages are queued until the attempt succeeds or fails.
     /// Returns the session number, which [`Link::requests`] and [`Link::up`] need.
     pub(super) fn begin(&self, first: bool) -> u64 {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if first && matches!(state.phase, Phase::Down(_)) {
             state.phase = Phase::First;
         }
@@ -198,7 +194,7 @@ impl Link {
     /// Marks the link as connected and starts to send the queued messages. Call this method when the handshake of
     /// `session` has succeeded.
     pub(super) fn up(&self, session: u64, protocol: u32) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.calls.session() != session || matches!(state.phase, Phase::Closed(_)) {
             return;
         }
@@ -212,7 +208,7 @@ impl Link {
     }
 
     pub(super) fn is_up(&self) -> bool {
-        matches!(self.state().phase, Phase::Up(_))
+        matches!(self.state.lock().phase, Phase::Up(_))
     }
 
     /// Marks the link as disconnected, and returns an error to all callers.
@@ -226,7 +222,7 @@ impl Link {
     }
 
     fn end(&self, phase: Phase, why: &str) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if matches!(state.phase, Phase::Closed(_)) {
             return;
         }
@@ -254,7 +250,7 @@ impl Link {
 
     /// Passes responses to the callers that wait for them. Other responses are dropped.
     pub(super) fn complete(&self, session: u64, messages: Vec<v1::Message>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.calls.session() != session {
             return;
         }
@@ -275,14 +271,14 @@ impl Link {
     /// Handles an incoming connection from the peer. If the link is down, this triggers a new attempt to connect,
     /// because the peer is reachable again.
     pub(super) fn peer_connected(&self) {
-        if matches!(self.state().phase, Phase::Down(_)) {
+        if matches!(self.state.lock().phase, Phase::Down(_)) {
             self.peer_returned.notify_one();
         }
     }
 
     /// Returns how long the link has been waiting for a response, if that exceeds the limit.
     pub(super) fn stalled(&self) -> Option<Duration> {
-        let state = self.state();
+        let state = self.state.lock();
         let waited = state.progress.elapsed();
         (state.unanswered > 0 && waited > self.options.stall(self.class)).then_some(waited)
     }
@@ -304,7 +300,7 @@ impl Link {
 
     /// Returns the next frame to send in `session`, or `None` if the session has ended.
     fn poll_frame(&self, session: u64, cx: &mut Context<'_>) -> Poll<Option<v1::Frame>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.calls.session() != session {
             return Poll::Ready(None);
         }
@@ -339,7 +335,7 @@ impl Link {
     /// Returns the number of queued messages and the number of waiting callers.
     #[cfg(test)]
     pub(super) fn waiting(&self) -> (usize, usize) {
-        let state = self.state();
+        let state = self.state.lock();
         (state.calls.queued(), state.calls.callers())
     }
 }
@@ -379,7 +375,7 @@ impl Future for Caller {
 impl Drop for Caller {
     fn drop(&mut self) {
         if !self.answered {
-            self.link.state().calls.remove(self.request);
+            self.link.state.lock().calls.remove(self.request);
         }
     }
 }

@@ -1,6 +1,5 @@
 //! The task that maintains an outgoing link: it connects, performs the handshake, passes on responses, and reconnects.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -131,10 +130,7 @@ pub(super) struct LastRefusal(Mutex<Option<String>>);
 
 impl LastRefusal {
     fn is_new(&self, why: &str) -> bool {
-        let mut last = self.0.lock();
-        let news = last.as_deref() != Some(why);
-        *last = Some(why.to_string());
-        news
+        self.0.lock().replace(why.to_string()).as_deref() != Some(why)
     }
 
     fn clear(&self) {
@@ -143,20 +139,13 @@ impl LastRefusal {
 }
 
 /// Why a session could not be opened.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 enum Failure {
+    #[error("connection failed: {0}")]
     Failed(String),
     /// One of the nodes has rejected the connection, for the given reason.
+    #[error("handshake rejected: {0}")]
     Refused(String),
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Failure::Failed(why) => write!(f, "connection failed: {why}"),
-            Failure::Refused(why) => write!(f, "handshake rejected: {why}"),
-        }
-    }
 }
 
 /// A connection whose handshake has succeeded.

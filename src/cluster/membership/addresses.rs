@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rushkv_protocol::address::canonical;
 use rushkv_protocol::backoff::Backoff;
 
@@ -33,14 +33,7 @@ use crate::types::NodeId;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Announcements that group 0 may not have recorded yet, by member.
-#[derive(Debug, Default)]
-pub(super) struct Announcements(Mutex<BTreeMap<NodeId, Member>>);
-
-impl Announcements {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Member>> {
-        self.0.lock()
-    }
-}
+pub(super) type Announcements = Mutex<BTreeMap<NodeId, Member>>;
 
 /// Exchanges addresses with the other members while one of them is not connected, or while group 0 has an outdated
 /// record of this node.

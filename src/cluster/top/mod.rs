@@ -193,29 +193,17 @@ fn add_rows(top: &mut v1::TopResponse, period: &Period, seconds: f64, routing: &
 
 /// Leaves out the key, which the readers of the log may not be allowed to see.
 fn log(call: &v1::SlowCall) {
-    let v1::SlowCall {
-        user,
-        method,
-        partition,
-        node,
-        total_ms,
-        queue_ms,
-        lock_ms,
-        disk_ms,
-        replication_ms,
-        ..
-    } = call;
     let error = Some(&call.error).filter(|reason| !reason.is_empty());
     tracing::info!(
-        user,
-        method,
-        partition,
-        node,
-        total_ms,
-        queue_ms,
-        lock_ms,
-        disk_ms,
-        replication_ms,
+        user = call.user,
+        method = call.method,
+        partition = call.partition,
+        node = call.node,
+        total_ms = call.total_ms,
+        queue_ms = call.queue_ms,
+        lock_ms = call.lock_ms,
+        disk_ms = call.disk_ms,
+        replication_ms = call.replication_ms,
         error,
         "slow call"
     );
