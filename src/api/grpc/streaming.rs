@@ -61,7 +61,7 @@ pub(super) fn encode_watch(mut response: WatchResponse) -> Bytes {
     encode(&messages)
 }
 
-pub(super) fn encode(messages: &[impl Message]) -> Bytes {
+pub(in crate::api) fn encode(messages: &[impl Message]) -> Bytes {
     let mut out = Vec::with_capacity(messages.iter().map(|message| 5 + message.encoded_len()).sum());
     for message in messages {
         // Each message starts with a flag for compression, and its length.

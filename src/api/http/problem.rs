@@ -5,7 +5,8 @@ use bytes::Bytes;
 use serde_json::json;
 
 use super::reply::{self, Reply};
-use crate::error::{Error, Reason};
+use crate::api::wire::invalid;
+use crate::error::Error;
 
 const CONTENT_TYPE: &str = "application/problem+json";
 
@@ -43,10 +44,7 @@ pub(super) fn respond(error: &Error) -> Reply {
 
 /// Returns the whole HTTP/1.1 response for a client that has forgotten TLS.
 pub(in crate::api) fn tls_required() -> String {
-    let body = encode(&Error::new(
-        Reason::InvalidArgument,
-        "this node requires TLS; use https:// instead of http://",
-    ));
+    let body = encode(&invalid("this node requires TLS; use https:// instead of http://"));
     format!(
         "HTTP/1.1 400 Bad Request\r\ncontent-type: {CONTENT_TYPE}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}",
         body.len()
@@ -56,7 +54,7 @@ pub(in crate::api) fn tls_required() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::TABLE;
+    use crate::error::{Reason, TABLE};
 
     /// Some HTTP libraries repeat a request automatically if its response has this header.
     #[test]

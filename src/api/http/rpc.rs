@@ -4,7 +4,6 @@
 use axum::http::{Request, Response};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
-use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::Value;
 use tonic::body::Body;
@@ -14,6 +13,7 @@ use super::json;
 use super::reply::{self, Reply};
 use super::request::HttpCall;
 use crate::access::{Lifetime, METHODS, Method, Right};
+use crate::api::grpc::streaming::encode;
 use crate::api::wire::invalid;
 use crate::error::{Error, Happened, Reason, Result, excerpt, from_status};
 
@@ -47,7 +47,7 @@ pub(super) async fn call(call: HttpCall) -> Result<Reply> {
     let request = Request::post(method.path)
         .extension(clock)
         .extension(origin.clone())
-        .body(Body::new(Full::new(with_prefix(&message))))
+        .body(Body::new(Full::new(message)))
         .map_err(internal)?;
     let response = port.shared.services.call(method, request, &origin).await;
     let framed = read_response(response).await?;
@@ -55,11 +55,11 @@ pub(super) async fn call(call: HttpCall) -> Result<Reply> {
     Ok(reply::new("application/json", Bytes::from(line)))
 }
 
-/// Converts JSON to an encoded message.
-fn from_json(descriptor: &MessageDescriptor, body: &[u8]) -> Result<Vec<u8>> {
+/// Converts JSON to an encoded message with its prefix.
+fn from_json(descriptor: &MessageDescriptor, body: &[u8]) -> Result<Bytes> {
     let object = Value::Object(json::parse(body)?);
     match DynamicMessage::deserialize(descriptor.clone(), object) {
-        Ok(message) => Ok(message.encode_to_vec()),
+        Ok(message) => Ok(encode(&[message])),
         Err(error) => {
             // The error may repeat any amount of input, so it is cut off (invariant 30).
             let problem = error.to_string();
@@ -78,14 +78,6 @@ fn to_json(descriptor: MessageDescriptor, encoded: &[u8]) -> Result<Vec<u8>> {
     let mut line = serializer.into_inner();
     line.push(b'\n');
     Ok(line)
-}
-
-fn with_prefix(message: &[u8]) -> Bytes {
-    let mut framed = Vec::with_capacity(PREFIX_BYTES + message.len());
-    framed.push(0);
-    framed.extend_from_slice(&(message.len() as u32).to_be_bytes());
-    framed.extend_from_slice(message);
-    Bytes::from(framed)
 }
 
 /// Returns the message of a gRPC response with its prefix, or the error in its status.
@@ -112,8 +104,8 @@ mod tests {
     fn json_survives_the_conversion_to_a_message() {
         let descriptor = json::messages("/rushkv.v1.Cluster/Leave").input();
         let encoded = from_json(&descriptor, br#"{"node": "kv1"}"#).unwrap();
-        assert_eq!(with_prefix(&encoded), Bytes::from_static(b"\0\0\0\0\x05\x0a\x03kv1"));
-        let line = to_json(descriptor, &encoded).unwrap();
+        assert_eq!(encoded, Bytes::from_static(b"\0\0\0\0\x05\x0a\x03kv1"));
+        let line = to_json(descriptor, &encoded[PREFIX_BYTES..]).unwrap();
         assert_eq!(serde_json::from_slice::<Value>(&line).unwrap()["node"], "kv1");
     }
 
