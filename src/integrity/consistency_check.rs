@@ -189,15 +189,11 @@ impl Integrity {
         if replica.group.status().joint {
             return Err(refused("the voters of the partition are changing; try again"));
         }
-        let marked = self
-            .replicas
-            .propose_local(
-                partition.group(),
-                kv::encode_command(&kv::Command::ComputeHash),
-                None,
-                &Call::internal(deadline),
-            )
-            .await?;
+        let propose = |command: kv::Command| async move {
+            let call = Call::internal(deadline);
+            self.replicas.propose_local(partition.group(), kv::encode_command(&command), None, &call).await
+        };
+        let marked = propose(kv::Command::ComputeHash).await?;
         let Ok(kv::Response::Hash(kv::HashAt { index: check_index, hash: own })) =
             kv::decode_response(&marked)
         else {
@@ -249,15 +245,7 @@ impl Integrity {
         }
         let already_halted = matches!(agreement, Agreement::None) && replica.totals.is_halted();
         if let Some(verdict) = verdict.or(resumed).filter(|_| !already_halted) {
-            let result = self
-                .replicas
-                .propose_local(
-                    partition.group(),
-                    kv::encode_command(&kv::Command::Verdict(verdict)),
-                    None,
-                    &Call::internal(deadline),
-                )
-                .await;
+            let result = propose(kv::Command::Verdict(verdict)).await;
             // This is expected if the leader itself was outvoted, because it stops when it applies the verdict. The
             // next leader then runs another check.
             if let Err(error) = result {

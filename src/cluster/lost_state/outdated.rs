@@ -108,7 +108,7 @@ impl Membership {
         let asked = addresses.iter().map(|address| {
             let from = v1::PeerState { node: Some(self.own_member()), ..v1::PeerState::default() };
             let request = v1::HelloRequest { from: Some(from) };
-            self.call_at(address, Instant::now() + ASK_TIMEOUT, |mut peer| async move {
+            self.call_at(address, Instant::now() + ASK_TIMEOUT, async move |mut peer| {
                 peer.hello(request).await
             })
         });
@@ -131,7 +131,7 @@ impl Membership {
         let asked = addresses.iter().map(|address| {
             let request =
                 v1::AcceptLossHereRequest { cluster_id: cluster_id.clone(), lost_nodes: lost.to_vec() };
-            self.call_at(address, deadline, |mut peer| async move { peer.accept_loss_here(request).await })
+            self.call_at(address, deadline, async move |mut peer| peer.accept_loss_here(request).await)
         });
         accepted.nodes.extend(join_all(asked).await.into_iter().flatten().flat_map(|other| other.nodes));
         Ok(accepted)

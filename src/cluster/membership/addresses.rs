@@ -88,7 +88,7 @@ impl Membership {
         let asked = addresses.into_iter().map(|address| {
             let channel = self.channel(channels, address);
             let request = v1::HelloRequest { from: Some(peer_state.clone()) };
-            async move { call_peer(channel, |mut peer| async move { peer.hello(request).await }).await }
+            async move { call_peer(channel, async move |mut peer| peer.hello(request).await).await }
         });
         let answers = join_all(asked.collect::<Vec<_>>()).await;
         let peer_states = answers.into_iter().filter_map(|answer| answer.ok()?.peer_state);

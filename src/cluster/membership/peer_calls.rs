@@ -31,7 +31,7 @@ impl Membership {
     /// # Errors
     /// Returns [`Reason::Unavailable`] if the request is meant for another member that used to have this address.
     pub fn check_recipient(&self, number: Option<&str>) -> Result<()> {
-        let own = self.view.local_member().map(|local_member| local_member.number().0.to_string());
+        let own = self.view.own_number().map(|number| number.0.to_string());
         if number.is_none() || number == own.as_deref() {
             return Ok(());
         }

@@ -86,7 +86,7 @@ impl Membership {
             let request =
                 v1::PrepareRequest { bootstrap: Some(bootstrap.clone()), replaces: replaces.clone() };
             async move {
-                call_peer(channel, |mut peer| async move { peer.prepare(request).await }).await.map_err(
+                call_peer(channel, async move |mut peer| peer.prepare(request).await).await.map_err(
                     |error| refused(format!("\"{}\" has not persisted the bootstrap: {error}", one.name)),
                 )?;
                 crash_point::reached("bootstrap.another-prepared");

@@ -50,6 +50,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Channels to peers by address, kept between rounds.
 pub(in crate::cluster::membership) type Channels = HashMap<String, transport::GatedChannel>;
 
+type PeerClient = v1::peer_client::PeerClient<transport::GatedChannel>;
+type PeerResult<R> = std::result::Result<tonic::Response<R>, tonic::Status>;
+
 pub(crate) async fn run(membership: Arc<Membership>, pulse: Pulse) -> Ending {
     let mut channels = Channels::new();
     loop {
@@ -83,7 +86,7 @@ impl Membership {
 
     pub(in crate::cluster) fn own_member(&self) -> Member {
         Member {
-            number: self.view.local_member().map_or(0, |local_member| local_member.number().0),
+            number: self.view.own_number().map_or(0, |number| number.0),
             name: self.options.name.clone(),
             address: self.options.advertise_addr.clone(),
             update_number: 0,
@@ -202,7 +205,7 @@ impl Membership {
             let (channel, entry) = (self.channel(channels, &address), entry.clone());
             let request = v1::HelloRequest { from: Some(peer_state.clone()) };
             async move {
-                let answer = call_peer(channel, |mut peer| async move { peer.hello(request).await }).await;
+                let answer = call_peer(channel, async move |mut peer| peer.hello(request).await).await;
                 PeerResponse { entry, address, peer_state: answer.ok().and_then(|hello| hello.peer_state) }
             }
         };
@@ -367,8 +370,7 @@ impl Membership {
         }
         let channel = self.channel(channels, address);
         let request = v1::AdmitRequest { node: Some(self.own_member()), settings: Some(self.settings()) };
-        let answer =
-            call_within(channel?, ADMIT_TIMEOUT, |mut peer| async move { peer.admit(request).await });
+        let answer = call_within(channel?, ADMIT_TIMEOUT, async move |mut peer| peer.admit(request).await);
         let admitted = match answer.await {
             Ok(admitted) => admitted,
             Err(error) if error.reason == Reason::ClusterRefused => {
@@ -421,45 +423,35 @@ impl Membership {
     pub(in crate::cluster) async fn hello_response(&self, address: &str) -> Result<v1::HelloResponse> {
         let request = v1::HelloRequest { from: Some(self.peer_state()) };
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        self.call_at(address, deadline, |mut peer| async move { peer.hello(request).await }).await
+        self.call_at(address, deadline, async move |mut peer| peer.hello(request).await).await
     }
 
     /// Sends one idempotent request to the node at this address. The node does not have to be a member.
-    pub(in crate::cluster) async fn call_at<R, F>(
+    pub(in crate::cluster) async fn call_at<R>(
         &self,
         address: &str,
         deadline: Deadline,
-        call: impl FnOnce(v1::peer_client::PeerClient<transport::GatedChannel>) -> F,
-    ) -> Result<R>
-    where
-        F: Future<Output = std::result::Result<tonic::Response<R>, tonic::Status>>,
-    {
+        call: impl AsyncFnOnce(PeerClient) -> PeerResult<R>,
+    ) -> Result<R> {
         let channel = transport::GatedChannel(self.transport.dial(address)?);
         call_within(channel, deadline.saturating_duration_since(Instant::now()), call).await
     }
 }
 
 /// Sends one idempotent request to a peer. After a failure, the caller can repeat it.
-pub(in crate::cluster::membership) async fn call_peer<R, F>(
+pub(in crate::cluster::membership) async fn call_peer<R>(
     channel: Result<transport::GatedChannel>,
-    call: impl FnOnce(v1::peer_client::PeerClient<transport::GatedChannel>) -> F,
-) -> Result<R>
-where
-    F: Future<Output = std::result::Result<tonic::Response<R>, tonic::Status>>,
-{
+    call: impl AsyncFnOnce(PeerClient) -> PeerResult<R>,
+) -> Result<R> {
     call_within(channel?, REQUEST_TIMEOUT, call).await
 }
 
-async fn call_within<R, F>(
+async fn call_within<R>(
     channel: transport::GatedChannel,
     within: Duration,
-    call: impl FnOnce(v1::peer_client::PeerClient<transport::GatedChannel>) -> F,
-) -> Result<R>
-where
-    F: Future<Output = std::result::Result<tonic::Response<R>, tonic::Status>>,
-{
-    let peer = v1::peer_client::PeerClient::new(channel);
-    match timeout(within, call(peer)).await {
+    call: impl AsyncFnOnce(PeerClient) -> PeerResult<R>,
+) -> Result<R> {
+    match timeout(within, call(PeerClient::new(channel))).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
         Ok(Err(status)) => Err(transport::judge(Kind::Read, &status, crate::error::Happened::No, false)),
         Err(_) => Err(Error::new(Reason::DeadlineExceeded, format!("no response within {within:?}"))),
