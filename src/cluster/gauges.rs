@@ -337,12 +337,12 @@ impl Followers {
         for (key, status) in led {
             for (replica, matched) in &status.matched {
                 let id = (key, *replica);
-                let committed = status.committed.map_or(0, |committed| committed.index);
+                let committed = status.commit_index();
                 let first = known.get(&id).copied().filter(|first| first.term == status.term);
                 let first = first.unwrap_or(FirstSeen { term: status.term, at: now, committed });
                 self.0.insert(id, first);
                 let watched = now.saturating_duration_since(first.at);
-                let answered = status.answered.iter().find(|(id, _)| id == replica).map(|(_, ago)| *ago);
+                let answered = status.silence(*replica);
                 if *matched == 0 && answered.is_none() {
                     // It may have all earlier entries.
                     lag = lag.max(committed.saturating_sub(first.committed));

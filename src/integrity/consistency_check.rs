@@ -202,7 +202,7 @@ impl Integrity {
         let status = replica.group.status();
         let here = replica.group.key().replica;
         let hash_deadline = deadline.min(Instant::now() + HASH_TIMEOUT);
-        let members: Vec<ReplicaId> = status.voters.iter().chain(&status.learners).copied().collect();
+        let members: Vec<ReplicaId> = status.members().collect();
         let replica = &replica;
         let asked = members.iter().map(|member| async move {
             let response = match *member == here {

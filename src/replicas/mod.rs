@@ -290,7 +290,7 @@ impl Replicas {
             return Err(self.view.no_leader(group));
         }
         let Some(membership) = status.membership else { return Err(self.view.no_leader(group)) };
-        let members = status.voters.iter().chain(&status.learners).copied().collect();
+        let members = status.members().collect();
         Ok(Confirmed { members, term: status.term, index: membership.index })
     }
 

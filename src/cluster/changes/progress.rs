@@ -33,7 +33,7 @@ pub fn describe(
     is_connected: impl Fn(NodeId) -> bool,
 ) -> Option<v1::Move> {
     let wanted = &state.partitions.get(&id)?.replicas;
-    let members: Vec<ReplicaId> = status.voters.iter().chain(&status.learners).copied().collect();
+    let members: Vec<ReplicaId> = status.members().collect();
     // Voters count as complete, because they had a complete copy when they were promoted.
     let is_incomplete = |replica: &ReplicaId| {
         let has_data = status.matched(*replica) > 0;

@@ -123,7 +123,7 @@ impl ReconcileState {
         let mut desired = state.desired(id)?;
         desired.keep_lost_voters(&status.next_voters);
         let expect = status.membership?;
-        let commit = status.committed.map_or(0, |committed| committed.index);
+        let commit = status.commit_index();
         let before = self.commits.insert(id, (status.term, commit));
         let now = Instant::now();
         let transfers = self.transfers.entry(id).or_insert_with(|| Transfers::new(now));
@@ -170,7 +170,7 @@ impl ReconcileState {
     pub(crate) fn present(&mut self, partition: PartitionId, group: &Group) -> Present {
         let (key, status) = (group.key(), group.status());
         let committed = status.membership_committed && status.membership.is_some();
-        let members: Vec<ReplicaId> = status.voters.iter().chain(&status.learners).copied().collect();
+        let members: Vec<ReplicaId> = status.members().collect();
         let is_named = members.contains(&key.replica);
         if committed && is_named {
             self.were_members.insert(key);

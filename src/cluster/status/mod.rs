@@ -253,7 +253,6 @@ impl ClusterStatus {
     /// Describes this node to another one. The moves are missing.
     pub fn peer_describe(&self) -> Result<v1::DescribeResponse> {
         let (node, partitions) = self.describe()?;
-        let ms = |silence: Duration| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
         let users_revision = self.tokens.borrow().users().revision;
         Ok(v1::DescribeResponse {
             cluster_version_max: meta::supported_version(),
@@ -264,7 +263,7 @@ impl ClusterStatus {
             unreachable_ms: self
                 .unreachable()
                 .into_iter()
-                .map(|(number, silence)| (number.0, ms(silence)))
+                .map(|(number, silence)| (number.0, millis(silence)))
                 .collect(),
             disk_reserve_bytes: self.replicas.disk.reserve_bytes,
             replicas_max: self.replicas.memory.replicas_max,
@@ -345,7 +344,7 @@ impl ClusterStatus {
         info.leader =
             status.live_leader().and_then(|leader| state.name_of(leader.node())).unwrap_or_default();
         info.term = status.term;
-        info.commit_index = status.committed.map_or(0, |id| id.index);
+        info.commit_index = status.commit_index();
         info.applied_index = status.applied.map_or(0, |id| id.index);
         info.revision = replica.feed.newest();
         info.calls_per_second = replica.calls.per_second();
@@ -364,7 +363,7 @@ impl ClusterStatus {
                 node: state.name_of(replica.node()).unwrap_or_default(),
                 role: role_of(*replica, here, &status).into(),
                 match_index: match_of(*replica, here, &status),
-                silent_ms: silent_ms(*replica, &status),
+                silent_ms: status.silence(*replica).map(millis),
             })
             .collect();
         info
@@ -461,16 +460,12 @@ fn role_in(group0: &raft::Status, number: NodeId) -> v1::ReplicaRole {
     }
 }
 
-fn silent_ms(replica: ReplicaId, status: &raft::Status) -> Option<u64> {
-    let (_, ago) = status.answered.iter().find(|(id, _)| *id == replica)?;
-    Some(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX))
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn match_of(replica: ReplicaId, here: ReplicaId, status: &raft::Status) -> u64 {
-    if replica == here {
-        return status.last_index;
-    }
-    status.matched.iter().find(|(id, _)| *id == replica).map_or(0, |(_, index)| *index)
+    if replica == here { status.last_index } else { status.matched(replica) }
 }
 
 #[cfg(test)]

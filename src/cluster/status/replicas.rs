@@ -49,7 +49,7 @@ impl Lack {
 /// Returns the number of committed log entries that a replica lacks, as seen by its leader. Entries that are not
 /// committed yet do not count, because thousands of them can be in flight under load.
 pub(crate) fn missing_entries(status: &Status, replica: ReplicaId) -> u64 {
-    status.committed.map_or(0, |committed| committed.index).saturating_sub(status.matched(replica))
+    status.commit_index().saturating_sub(status.matched(replica))
 }
 
 fn is_empty(status: &Status, replica: ReplicaId) -> bool {
@@ -65,19 +65,15 @@ pub(super) fn unhealthy_replicas(here: ReplicaId, desired: &Desired, status: &St
     if status.role != Role::Leader {
         return Vec::new();
     }
-    let lack = |replica: ReplicaId| {
-        let silent = status.answered.iter().find(|(id, _)| *id == replica).map(|(_, ago)| *ago);
-        match silent {
-            _ if replica == here => None,
-            Some(silent) if silent > SILENT_MAX => Some(Lack::Silent),
-            Some(_) if is_empty(status, replica) => Some(Lack::Empty),
-            Some(_) => (missing_entries(status, replica) > BEHIND_MAX).then_some(Lack::Behind),
-            None => Some(Lack::NoResponseYet),
-        }
+    let lack = |replica: ReplicaId| match status.silence(replica) {
+        _ if replica == here => None,
+        Some(silent) if silent > SILENT_MAX => Some(Lack::Silent),
+        Some(_) if is_empty(status, replica) => Some(Lack::Empty),
+        Some(_) => (missing_entries(status, replica) > BEHIND_MAX).then_some(Lack::Behind),
+        None => Some(Lack::NoResponseYet),
     };
     let wanted = desired.voters.iter().chain(&desired.learners);
-    let members = status.voters.iter().chain(&status.learners);
-    if members.filter(|replica| lack(**replica).is_none()).count() >= wanted.clone().count() {
+    if status.members().filter(|replica| lack(*replica).is_none()).count() >= wanted.clone().count() {
         return Vec::new();
     }
     wanted.filter_map(|replica| Some((replica.node(), lack(*replica)?))).collect()

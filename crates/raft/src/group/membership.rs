@@ -114,12 +114,17 @@ impl Group {
         self.change(change, Removed::Leave, expect, deadline).await
     }
 
+    fn status_as_leader(&self) -> Result<Status, MembershipError> {
+        let status = self.status();
+        match status.role {
+            Role::Leader => Ok(status),
+            _ => Err(MembershipError::NotLeader { leader: status.leader }),
+        }
+    }
+
     /// Returns the log id of the current membership if it is committed, not joint, and satisfies `holds`.
     fn current_if(&self, holds: impl FnOnce(&Status) -> bool) -> Result<Option<LogId>, MembershipError> {
-        let status = self.status();
-        if status.role != Role::Leader {
-            return Err(MembershipError::NotLeader { leader: status.leader });
-        }
+        let status = self.status_as_leader()?;
         let settled = status.membership_committed && !status.joint && holds(&status);
         Ok(status.membership.filter(|_| settled))
     }
@@ -164,10 +169,7 @@ impl Group {
     /// the leader in time. If it does not take over, the other voters get until [`TRANSFER_TIMEOUT`] to elect one of
     /// them. After that, this replica is a candidate again (invariant 12).
     pub async fn transfer_leader(&self, to: ReplicaId, deadline: Instant) -> Result<bool, MembershipError> {
-        let status = self.status();
-        if status.role != Role::Leader {
-            return Err(MembershipError::NotLeader { leader: status.leader });
-        }
+        let status = self.status_as_leader()?;
         if to == self.key.replica {
             return Ok(true);
         }
@@ -176,10 +178,7 @@ impl Group {
         // they were committed. Don't wait for slow ones, though.
         let no_proposals =
             timeout_at(deadline.min(Instant::now() + QUIESCE_TIMEOUT), self.proposal_gate.write()).await;
-        let status = self.status();
-        if status.role != Role::Leader {
-            return Err(MembershipError::NotLeader { leader: status.leader });
-        }
+        let status = self.status_as_leader()?;
         let mut changes = self.changes();
         let deadline = deadline.min(Instant::now() + TRANSFER_TIMEOUT);
         let _abstention = Abstention::begin(self);
@@ -204,13 +203,12 @@ impl Group {
     /// Transfers leadership to the voter whose log is the most complete. Returns the result of
     /// [`Group::transfer_leader`].
     pub async fn step_down(&self, deadline: Instant) -> Result<bool, MembershipError> {
-        let status = self.status();
+        let status = self.status_as_leader()?;
         let voters = status.voters.iter().filter(|voter| **voter != self.key.replica);
         let best = voters
             .filter(|voter| check_target(&status, **voter).is_ok())
             .max_by_key(|voter| status.matched(**voter));
         match best {
-            _ if status.role != Role::Leader => Err(MembershipError::NotLeader { leader: status.leader }),
             Some(best) => self.transfer_leader(*best, deadline).await,
             None => {
                 Err(MembershipError::NotReady("no other voter is reachable and has caught up".to_string()))
@@ -245,11 +243,10 @@ fn check_target(status: &Status, to: ReplicaId) -> Result<(), String> {
     if !status.is_voter(to) {
         return Err(format!("{to} is not a voter"));
     }
-    let answered = status.answered.iter().find(|(id, _)| *id == to);
-    if answered.is_none_or(|(_, ago)| *ago > RESPONSE_AGE_MAX) {
+    if status.silence(to).is_none_or(|ago| ago > RESPONSE_AGE_MAX) {
         return Err(format!("{to} is unreachable"));
     }
-    let lag = status.committed.map_or(0, |id| id.index).saturating_sub(status.matched(to));
+    let lag = status.commit_index().saturating_sub(status.matched(to));
     if lag > TRANSFER_LAG_MAX {
         return Err(format!("{to} lags behind by {lag} entries"));
     }

@@ -638,7 +638,7 @@ impl Group {
         if status.role != Role::Leader {
             return;
         }
-        let its = status.voters.iter().chain(&status.learners).filter(|replica| replica.node() == node);
+        let its = status.members().filter(|replica| replica.node() == node);
         let its: Vec<u64> = its.map(|replica| replica.0).collect();
         if its.is_empty() {
             // Return early, because openraft would interpret an empty list as all replicas.

@@ -79,6 +79,21 @@ impl Status {
         self.is_voter(replica) || self.learners.contains(&replica)
     }
 
+    /// Returns the voters, and then the learners.
+    pub fn members(&self) -> impl Iterator<Item = ReplicaId> {
+        self.voters.iter().chain(&self.learners).copied()
+    }
+
+    /// Returns the index of the last committed entry, or 0 if there is none.
+    pub fn commit_index(&self) -> u64 {
+        self.committed.map_or(0, |id| id.index)
+    }
+
+    /// Returns the time since `replica` last responded to the leader, if it has.
+    pub fn silence(&self, replica: ReplicaId) -> Option<Duration> {
+        self.answered.iter().find(|(id, _)| *id == replica).map(|(_, ago)| *ago)
+    }
+
     /// Returns the leader if its leadership was confirmed within [`LEADER_SILENCE_MAX`]: by a message from the leader
     /// or, if this replica is the leader, by responses from a majority.
     pub fn live_leader(&self) -> Option<ReplicaId> {
