@@ -102,8 +102,7 @@ impl Group {
             Request::Report => {
                 let permit = reserve(&self.controls, 1)?;
                 let is_doubtful = vote == Vote::AboveFloor;
-                Ok(enqueue(async move {
-                    let _permit = permit;
+                Ok(enqueue(permit, async move {
                     let report = survey::report(&raft, is_doubtful).await.ok_or("the group has stopped")?;
                     Ok(encode_report(&report))
                 }))
@@ -123,38 +122,29 @@ impl Group {
                 if let Some(committed) = &append.leader_commit {
                     self.committed.advance(log_id(committed));
                 }
-                Ok(enqueue(async move {
-                    let _permit = permit;
+                Ok(enqueue(permit, async move {
                     let answer = raft.append_entries(append).await.map_err(|error| error.to_string())?;
                     Ok(encode_append_answer(&answer))
                 }))
             }
             Request::Vote(vote) => {
                 self.metrics.votes_received.inc();
-                let permit = reserve(&self.controls, 1)?;
-                Ok(enqueue(async move {
-                    let _permit = permit;
+                Ok(enqueue(reserve(&self.controls, 1)?, async move {
                     let answer = raft.vote(vote).await.map_err(|error| error.to_string())?;
                     Ok(encode_vote_answer(&answer))
                 }))
             }
             Request::PreVote(vote) => {
                 self.metrics.votes_received.inc();
-                let permit = reserve(&self.controls, 1)?;
-                Ok(enqueue(async move {
-                    let _permit = permit;
+                Ok(enqueue(reserve(&self.controls, 1)?, async move {
                     let answer = raft.pre_vote(vote).await.map_err(|error| error.to_string())?;
                     Ok(encode_vote_answer(&answer))
                 }))
             }
-            Request::TransferLeader(transfer) => {
-                let permit = reserve(&self.controls, 1)?;
-                Ok(enqueue(async move {
-                    let _permit = permit;
-                    let answer = raft.handle_transfer_leader(transfer).await;
-                    Ok(encode_transfer_answer(&answer.map_err(|error| error.to_string())?))
-                }))
-            }
+            Request::TransferLeader(transfer) => Ok(enqueue(reserve(&self.controls, 1)?, async move {
+                let answer = raft.handle_transfer_leader(transfer).await;
+                Ok(encode_transfer_answer(&answer.map_err(|error| error.to_string())?))
+            })),
             Request::Confirm(vote) => {
                 // It is sufficient to check the log: a replica's vote is stored there before any other replica learns
                 // of it, and therefore before a newer leader can exist.
@@ -192,8 +182,11 @@ fn reserve(limit: &std::sync::Arc<Semaphore>, cost: usize) -> Result<OwnedSemaph
 /// Starts a call to the consensus core by polling it once. This puts the message into the core's queue immediately,
 /// which preserves the order of the messages. The core's queue is much larger than the limits above. If it is full
 /// anyway, the message is only delayed, which Raft tolerates.
-fn enqueue(call: impl Future<Output = ReceiveResult> + Send + 'static) -> BoxFuture<'static, ReceiveResult> {
-    let mut call = tokio::task::unconstrained(call).boxed();
+fn enqueue(
+    permit: OwnedSemaphorePermit,
+    call: impl Future<Output = ReceiveResult> + Send + 'static,
+) -> BoxFuture<'static, ReceiveResult> {
+    let mut call = tokio::task::unconstrained(call).inspect(move |_| drop(permit)).boxed();
     match (&mut call).now_or_never() {
         Some(answer) => Box::pin(std::future::ready(answer)),
         None => call,
