@@ -410,15 +410,7 @@ mod tests {
             bootstrapped_alone: false,
             former_cluster_ids: vec!["a".into(), "b".into()],
         };
-        let member = meta::Member {
-            name: "kv3".into(),
-            address: "kv3:8080".into(),
-            update_number: 0,
-            zone: String::new(),
-            weight: 1,
-            disk_id: "d3".into(),
-            state: meta::MemberState::Active,
-        };
+        let member = meta::Member { disk_id: "d3".into(), ..meta::testing::member("kv3") };
         let joining = meta::State::default();
         let mut joined = meta::State::default();
         joined.members.insert(NodeId(3), member);

@@ -157,37 +157,16 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::meta::{Command, CreateCluster, Member, number_members};
+    use crate::meta::Command;
+    use crate::meta::testing::{member, new_cluster};
     use crate::raft::Role;
     use crate::types::LogId;
 
     const ID: PartitionId = PartitionId(0);
 
-    fn member(name: &str) -> Member {
-        Member {
-            name: name.into(),
-            address: format!("{name}:1"),
-            update_number: 0,
-            zone: String::new(),
-            weight: 1,
-            disk_id: name.into(),
-            state: MemberState::Active,
-        }
-    }
-
     /// Returns the state after a node with a replica has started to leave, and the old and the new replicas.
     fn moving() -> (State, Vec<ReplicaId>, Vec<ReplicaId>) {
-        let form = CreateCluster {
-            cluster_id: "c".into(),
-            cluster_name: "c".into(),
-            version: crate::meta::FIRST_VERSION,
-            replicas: 3,
-            partitions: 1,
-            awaits_restore: false,
-            members: number_members(["a", "b", "c", "d"].map(member)),
-        };
-        let mut state = State::default();
-        state.apply(Command::CreateCluster(form)).unwrap();
+        let mut state = new_cluster(1, ["a", "b", "c", "d"].map(member));
         let old = state.partitions[&ID].replicas.clone();
         state.apply(Command::Leave(old[0].node())).unwrap();
         state.apply(Command::StartMoves(vec![ID])).unwrap();

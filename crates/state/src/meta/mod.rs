@@ -22,6 +22,8 @@ mod revocations;
 mod settings;
 mod splits;
 mod state;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod token_index;

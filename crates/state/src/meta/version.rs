@@ -129,30 +129,10 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::{CreateCluster, MemberState, number_members};
+    use crate::meta::testing::{member, new_cluster};
 
     fn state() -> State {
-        let member = |name: &str| Member {
-            name: name.into(),
-            address: format!("{name}:8080"),
-            zone: String::new(),
-            weight: 1,
-            disk_id: format!("disk-{name}"),
-            update_number: 0,
-            state: MemberState::Active,
-        };
-        let mut state = State::default();
-        let form = CreateCluster {
-            cluster_id: "c".into(),
-            cluster_name: "rushkv".into(),
-            version: FIRST_VERSION,
-            replicas: 3,
-            partitions: 4,
-            awaits_restore: false,
-            members: number_members(["a", "b", "c"].map(member)),
-        };
-        state.apply(Command::CreateCluster(form)).unwrap();
-        state
+        new_cluster(4, ["a", "b", "c"].map(member))
     }
 
     #[test]

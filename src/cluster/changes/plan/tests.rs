@@ -1,40 +1,13 @@
 //! Tests plans for each kind of change, and the reasons why a change may be impossible.
 
 use super::*;
-use crate::meta::{CreateCluster, FIRST_VERSION, Member, MemberState, number_members};
+use crate::meta::testing::{join, member, new_cluster};
 
 const GIB: u64 = 1024 * MIB;
 
-fn member(name: &str) -> Member {
-    Member {
-        name: name.into(),
-        address: format!("{name}:1"),
-        update_number: 0,
-        zone: String::new(),
-        weight: 1,
-        disk_id: format!("disk-{name}"),
-        state: MemberState::Active,
-    }
-}
-
-fn join(name: &str) -> Join {
-    let Member { name, address, zone, weight, disk_id, .. } = member(name);
-    Join { name, address, zone, weight, disk_id, version_max: FIRST_VERSION }
-}
-
 /// Returns a cluster with 16 partitions of three replicas each.
 fn cluster(names: &[&str]) -> State {
-    let form = CreateCluster {
-        cluster_id: "c".into(),
-        cluster_name: "c".into(),
-        version: FIRST_VERSION,
-        replicas: 3,
-        partitions: 16,
-        awaits_restore: false,
-        members: number_members(names.iter().map(|name| member(name))),
-    };
-    let mut state = State::default();
-    state.apply(Command::CreateCluster(form)).unwrap();
+    let mut state = new_cluster(16, names.iter().copied().map(member));
     settle(&mut state);
     state
 }
@@ -67,16 +40,18 @@ fn reports(state: &State, down: &[u32]) -> BTreeMap<NodeId, Report> {
     reports
 }
 
+fn inputs<'a>(
+    state: &'a State,
+    planner: NodeId,
+    reports: &'a BTreeMap<NodeId, Report>,
+    joining: Option<(Join, Report)>,
+) -> Inputs<'a> {
+    Inputs { state, voters: group0_voters(state), planner, reports, joining, bytes_per_second: GIB }
+}
+
 fn plan_with(state: &State, reports: &BTreeMap<NodeId, Report>, change: &str) -> v1::Plan {
     let planner = *reports.keys().next().unwrap();
-    let inputs = Inputs {
-        state,
-        voters: group0_voters(state),
-        planner,
-        reports,
-        joining: None,
-        bytes_per_second: 100 * MIB,
-    };
+    let inputs = Inputs { bytes_per_second: 100 * MIB, ..inputs(state, planner, reports, None) };
     plan(&change.parse().unwrap(), &inputs)
 }
 
@@ -207,14 +182,7 @@ fn a_new_node_takes_the_place_of_one_that_is_down() {
     let reports = reports(&state, &[3]);
     let joining = Some((join("d"), Report { disk_free_bytes: 100 * GIB, ..Report::default() }));
     let planner = NodeId(1);
-    let inputs = Inputs {
-        state: &state,
-        voters: group0_voters(&state),
-        planner,
-        reports: &reports,
-        joining,
-        bytes_per_second: GIB,
-    };
+    let inputs = inputs(&state, planner, &reports, joining);
     let plan = plan(&"replace c d:1".parse().unwrap(), &inputs);
     assert_eq!((plan.obstacles.len(), plan.moves.len()), (0, 16), "{:?}", plan.obstacles);
     assert!(plan.moves.iter().all(|it| it.from == ["c"] && it.to == ["d"]), "{:?}", plan.moves);
@@ -228,14 +196,7 @@ fn a_joining_node_receives_the_replicas_of_a_lost_one() {
     let reports = reports(&state, &[3]);
     let joining = Some((join("d"), Report { disk_free_bytes: 100 * GIB, ..Report::default() }));
     let planner = NodeId(1);
-    let inputs = Inputs {
-        state: &state,
-        voters: group0_voters(&state),
-        planner,
-        reports: &reports,
-        joining,
-        bytes_per_second: GIB,
-    };
+    let inputs = inputs(&state, planner, &reports, joining);
     let plan = plan(&Change::Join("d:1".into()), &inputs);
     assert_eq!(plan.obstacles, [""; 0]);
     assert_eq!((plan.moves.len(), plan.total_bytes), (16, 16 * GIB));
@@ -249,14 +210,7 @@ fn a_node_can_join_even_if_only_some_lost_replicas_fit_on_it() {
     state.apply(Command::SetPresence { number: NodeId(3), from: None, to: Presence::Lost }).unwrap();
     let reports = reports(&state, &[3]);
     let joining = Some((join("d"), Report { disk_free_bytes: 8 * GIB, ..Report::default() }));
-    let inputs = Inputs {
-        state: &state,
-        voters: group0_voters(&state),
-        planner: NodeId(1),
-        reports: &reports,
-        joining,
-        bytes_per_second: GIB,
-    };
+    let inputs = inputs(&state, NodeId(1), &reports, joining);
     assert_eq!(plan(&Change::Join("d:1".into()), &inputs).obstacles, [""; 0]);
 }
 
@@ -269,14 +223,7 @@ fn a_plan_can_be_applied_again_while_the_replicas_move() {
     ] {
         let is_repeated = |state: &State| {
             let reports = reports(state, &[1]);
-            let inputs = Inputs {
-                state,
-                voters: group0_voters(state),
-                planner: NodeId(3),
-                reports: &reports,
-                joining: None,
-                bytes_per_second: GIB,
-            };
+            let inputs = inputs(state, NodeId(3), &reports, None);
             is_applied(&text.parse::<Change>().unwrap(), &inputs)
         };
         assert!(!is_repeated(&state), "{text}");
@@ -294,14 +241,7 @@ fn a_plan_is_not_applied_until_its_node_has_joined() {
         let change = text.parse::<Change>().unwrap();
         let joining = Some((join("d"), Report::default()));
         let planner = NodeId(1);
-        let inputs = Inputs {
-            state: &state,
-            voters: group0_voters(&state),
-            planner,
-            reports: &reports,
-            joining,
-            bytes_per_second: GIB,
-        };
+        let inputs = inputs(&state, planner, &reports, joining);
         assert!(!is_applied(&change, &inputs), "{text}");
         assert!(is_applied(&change, &Inputs { joining: None, ..inputs }), "{text}");
     }
@@ -315,14 +255,7 @@ fn a_joining_node_is_part_of_the_plan() {
         let report = Report { disk_free_bytes, ..Report::default() };
         let joining = Some((join("d"), report));
         let planner = NodeId(1);
-        let inputs = Inputs {
-            state: &state,
-            voters: group0_voters(&state),
-            planner,
-            reports: &reports,
-            joining,
-            bytes_per_second: GIB,
-        };
+        let inputs = inputs(&state, planner, &reports, joining);
         plan(&Change::Join("d:1".into()), &inputs)
     };
     let plan = plan_for(100 * GIB);
@@ -367,14 +300,7 @@ fn a_node_can_join_while_another_is_down_and_a_leaving_one_stays() {
     let reports = reports(&state, &[3]);
     let plan_join = |state: &State, name: &str| {
         let joining = Some((join(name), Report { disk_free_bytes: 100 * GIB, ..Report::default() }));
-        let inputs = Inputs {
-            state,
-            voters: group0_voters(state),
-            planner: NodeId(1),
-            reports: &reports,
-            joining,
-            bytes_per_second: GIB,
-        };
+        let inputs = inputs(state, NodeId(1), &reports, joining);
         let change = Change::Join(format!("{name}:1"));
         (plan(&change, &inputs), remaining_commands(&change, &inputs).unwrap())
     };
@@ -405,17 +331,7 @@ fn a_namesake_replaces_a_member_only_if_no_group_needs_the_old_disk() {
     let plan_while = |state: &State, down: &[u32], node: &Join| {
         let joining = Some((node.clone(), Report { disk_free_bytes: 100 * GIB, ..Report::default() }));
         let reports = &reports(state, down);
-        plan(
-            &change,
-            &Inputs {
-                state,
-                voters: group0_voters(state),
-                planner: NodeId(1),
-                reports,
-                joining,
-                bytes_per_second: MIB,
-            },
-        )
+        plan(&change, &Inputs { bytes_per_second: MIB, ..inputs(state, NodeId(1), reports, joining) })
     };
     let possible = plan_while(&state, &[5], &new);
     assert_eq!((&possible.obstacles[..], possible.risk.as_str()), (&[][..], ""));

@@ -9,7 +9,8 @@ use proptest::prelude::*;
 use super::load::MOVES_PER_NODE_MAX;
 use super::*;
 use crate::cluster::status::absence::describe;
-use crate::meta::{CreateCluster, Desired, FIRST_VERSION, Join, Member, group0_replica, number_members};
+use crate::meta::testing::{join, member, new_cluster};
+use crate::meta::{Desired, Member, group0_replica};
 
 const LIMIT: Duration = Duration::from_secs(600);
 
@@ -31,18 +32,6 @@ fn n(number: u32) -> NodeId {
     NodeId(number)
 }
 
-fn member(name: &str, zone: &str) -> Member {
-    Member {
-        name: name.into(),
-        address: format!("{name}:1"),
-        update_number: 0,
-        zone: zone.into(),
-        weight: 1,
-        disk_id: format!("disk-{name}"),
-        state: MemberState::Active,
-    }
-}
-
 impl Model {
     /// Creates a cluster with a node in each of these zones. The nodes are called `a`, `b` and so on.
     fn new(zones: &[&str]) -> Model {
@@ -50,18 +39,10 @@ impl Model {
     }
 
     fn with_partitions(partitions: u32, zones: &[&str]) -> Model {
-        let members = (b'a'..).zip(zones).map(|(name, zone)| member(&char::from(name).to_string(), zone));
-        let form = CreateCluster {
-            cluster_id: "c".into(),
-            cluster_name: "c".into(),
-            version: FIRST_VERSION,
-            replicas: 3,
-            partitions,
-            awaits_restore: false,
-            members: number_members(members),
-        };
-        let mut state = State::default();
-        state.apply(Command::CreateCluster(form)).unwrap();
+        let members = (b'a'..)
+            .zip(zones)
+            .map(|(name, zone)| Member { zone: zone.to_string(), ..member(&char::from(name).to_string()) });
+        let state = new_cluster(partitions, members);
         let (down, free) = (BTreeMap::new(), BTreeMap::new());
         let mut model = Model { state, down, elected: LIMIT, voters: None, free };
         model.settle();
@@ -427,8 +408,7 @@ fn nothing_moves_if_every_other_node_has_a_replica() {
         problem.starts_with("b is away: every other node already has a replica")
             && problem.contains("add a node")
     );
-    let Member { name, address, zone, weight, disk_id, .. } = member("d", "");
-    let join = Join { name, address, zone, weight, disk_id, version_max: FIRST_VERSION };
+    let join = join("d");
     model.state.apply(Command::Join(join)).unwrap();
     model.settle();
     model.heal();

@@ -283,29 +283,11 @@ fn internal(id: PartitionId, error: &dyn std::fmt::Display) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::meta::testing::{member, new_cluster};
 
     #[test]
     fn a_new_member_ignores_old_seals_of_other_nodes() {
-        let member = |name: &str| meta::Member {
-            name: name.into(),
-            address: format!("{name}:8080"),
-            zone: String::new(),
-            weight: 1,
-            disk_id: format!("disk-{name}"),
-            update_number: 0,
-            state: meta::MemberState::Active,
-        };
-        let mut state = meta::State::default();
-        let form = meta::CreateCluster {
-            cluster_id: "c".into(),
-            cluster_name: "rushkv".into(),
-            version: crate::meta::FIRST_VERSION,
-            replicas: 3,
-            partitions: 4,
-            awaits_restore: false,
-            members: meta::number_members([member("a")]),
-        };
-        state.apply(Command::CreateCluster(form)).unwrap();
+        let mut state = new_cluster(4, [member("a")]);
         assert!(!must_dissolve(&state, "disk-a"));
         let target = JoinTarget { cluster_id: "t".into(), addresses: Vec::new() };
         state.apply(Command::Seal(target)).unwrap();

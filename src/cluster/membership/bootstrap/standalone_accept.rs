@@ -278,33 +278,17 @@ impl Membership {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::meta::testing::{member, new_cluster};
 
     fn invite<'a>(address: &'a str, name: Option<&'a str>) -> Invitation<'a> {
         Invitation { address, name, replaces: None }
     }
 
     fn cluster() -> meta::State {
-        let members = ["a", "b"].map(|name| meta::Member {
-            name: name.into(),
-            address: format!("{name}:8080"),
-            zone: String::new(),
-            weight: 1,
-            disk_id: format!("disk-{name}"),
-            update_number: 0,
-            state: meta::MemberState::Active,
-        });
-        let mut state = meta::State::default();
-        let form = meta::CreateCluster {
-            cluster_id: "c".into(),
-            cluster_name: "rushkv".into(),
-            version: crate::meta::FIRST_VERSION,
-            replicas: 3,
-            partitions: 4,
-            awaits_restore: false,
-            members: meta::number_members(members),
-        };
-        state.apply(meta::Command::CreateCluster(form)).unwrap();
-        state
+        new_cluster(
+            4,
+            ["a", "b"].map(|name| meta::Member { address: format!("{name}:8080"), ..member(name) }),
+        )
     }
 
     /// Returns the state of a node that has its own single-node cluster.

@@ -7,7 +7,8 @@ mod lost;
 use proptest::prelude::*;
 
 use super::*;
-use crate::meta::{Command, CreateCluster, Join, Member, MemberState, State, number_members};
+use crate::meta::testing::{member, new_cluster};
+use crate::meta::{Command, Join, State};
 
 fn r(node: u32) -> ReplicaId {
     ReplicaId::new(NodeId(node), 1)
@@ -159,29 +160,7 @@ fn steps_wait_for_their_preconditions() {
 }
 
 fn state(names: &[&str]) -> State {
-    let member = |name: &&str| Member {
-        name: (*name).into(),
-        address: format!("{name}:1"),
-        zone: String::new(),
-        weight: 1,
-        disk_id: format!("disk of {name}"),
-        update_number: 0,
-        state: MemberState::Active,
-    };
-    let mut state = State::default();
-    let members = number_members(names.iter().map(member));
-    let (cluster_id, cluster_name) = ("c".into(), "rushkv".into());
-    let form = CreateCluster {
-        cluster_id,
-        cluster_name,
-        version: crate::meta::FIRST_VERSION,
-        replicas: 3,
-        partitions: 4,
-        awaits_restore: false,
-        members,
-    };
-    state.apply(Command::CreateCluster(form)).unwrap();
-    state
+    new_cluster(4, names.iter().copied().map(member))
 }
 
 #[test]

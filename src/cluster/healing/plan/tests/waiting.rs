@@ -6,8 +6,7 @@ use crate::meta::MoveControl;
 /// Returns a cluster of five nodes that a sixth one, `f`, has joined.
 fn joined() -> Model {
     let mut model = Model::new(&[""; 5]);
-    let Member { name, address, zone, weight, disk_id, .. } = member("f", "");
-    let join = Join { name, address, zone, weight, disk_id, version_max: FIRST_VERSION };
+    let join = join("f");
     model.state.apply(Command::Join(join)).unwrap();
     assert_eq!(model.state.waiting.len(), 8, "the share of the new node");
     model
