@@ -359,6 +359,7 @@ impl Followers {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::testing::leader_status;
     use crate::types::{GroupId, LogId, NodeId};
 
     fn replica(node: u32) -> ReplicaId {
@@ -374,27 +375,16 @@ mod tests {
     fn leader(term: u64, two: (u64, Option<u64>), three: (u64, Option<u64>)) -> Status {
         let others = [(replica(2), two), (replica(3), three)];
         Status {
-            role: Role::Leader,
-            leader: Some(replica(1)),
-            leader_silence: None,
             term,
             last_index: 120,
             committed: Some(LogId { term, index: 100 }),
-            applied: None,
-            purged: None,
-            membership: None,
-            joint: false,
-            membership_committed: true,
             voters: vec![replica(1), replica(2), replica(3)],
-            next_voters: Vec::new(),
-            learners: Vec::new(),
             matched: others.iter().map(|(id, (matched, _))| (*id, *matched)).collect(),
             answered: others
                 .iter()
                 .filter_map(|(id, (_, ago))| Some((*id, Duration::from_millis((*ago)?))))
                 .collect(),
-            quorum_acked: None,
-            unconfirmed: Some(std::time::Duration::ZERO),
+            ..leader_status(replica(1))
         }
     }
 

@@ -15,7 +15,7 @@ use rushkv_storage::{self as storage, Batch, Engine, Kind, Order};
 use super::codec::{decode_vote, encode_entry};
 use super::group::{Group, OpenError};
 use super::types::log_id;
-use super::{Metrics, NoPeers, Store};
+use super::{Metrics, NoPeers, Role, Status, Store};
 use crate::log::retention::Retention;
 use crate::network::message::{Request, decode_vote_answer};
 use crate::state::keyspace::{Keyspace, KeyspaceId};
@@ -180,5 +180,29 @@ impl StoredReplica {
 
     pub fn is_quarantined(&self) -> bool {
         self.store.has_damage().unwrap()
+    }
+}
+
+/// Returns the status of a leader in term 1 that has no other replicas, and has committed nothing.
+pub fn leader_status(leader: ReplicaId) -> Status {
+    Status {
+        role: Role::Leader,
+        leader: Some(leader),
+        leader_silence: None,
+        term: 1,
+        last_index: 0,
+        committed: None,
+        applied: None,
+        purged: None,
+        membership: None,
+        joint: false,
+        membership_committed: true,
+        voters: vec![leader],
+        next_voters: Vec::new(),
+        learners: Vec::new(),
+        matched: Vec::new(),
+        answered: Vec::new(),
+        quorum_acked: None,
+        unconfirmed: Some(std::time::Duration::ZERO),
     }
 }

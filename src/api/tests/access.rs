@@ -20,7 +20,6 @@ use tonic::{Code, Request, Response, Status};
 use super::{Fake, Options, Server, assert_status, put};
 use crate::access::{Lifetime, METHODS, Method, Right, Rule, Rules};
 use crate::api::grpc::services::DESCRIPTOR_SETS;
-use crate::kv::Record;
 use crate::meta::{self, TokenIndex, User, Users};
 use crate::proto::v1::kv_client::KvClient;
 use crate::proto::v1::pipeline_request::Call;
@@ -358,14 +357,7 @@ async fn open_streams_end_when_their_token_is_revoked() {
     let (server, tls) = start(dir.path(), None, index([user("app", &["read *"], &token, None)])).await;
     for key in 0..32 {
         let value = vec![b'v'; 1024 * 1024].into();
-        let record = Record {
-            value,
-            version: 1,
-            create_revision: 1,
-            mod_revision: 1,
-            etag: Default::default(),
-            expiry: 0,
-        };
+        let record = crate::kv::testing::first_record(value);
         server.node.records.lock().insert(format!("{key:02}").into(), record);
     }
     let channel = client_channel(&tls, server.address).await;

@@ -163,14 +163,7 @@ fn fill(node: &Fake, count: usize, value: usize) {
     let mut records = node.records.lock();
     for index in 0..count {
         let value = vec![b'v'; value].into();
-        let record = crate::kv::Record {
-            value,
-            version: 1,
-            create_revision: 1,
-            mod_revision: 1,
-            etag: Default::default(),
-            expiry: 0,
-        };
+        let record = crate::kv::testing::first_record(value);
         records.insert(format!("key{index:05}").into(), record);
     }
 }

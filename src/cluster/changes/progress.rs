@@ -159,7 +159,7 @@ mod tests {
     use super::*;
     use crate::meta::Command;
     use crate::meta::testing::{member, new_cluster};
-    use crate::raft::Role;
+    use crate::raft::testing::leader_status;
     use crate::types::LogId;
 
     const ID: PartitionId = PartitionId(0);
@@ -177,24 +177,12 @@ mod tests {
     /// Returns the status of a leader whose new replica has acknowledged the entries up to `matched`.
     fn status(old: &[ReplicaId], added: ReplicaId, matched: u64) -> Status {
         Status {
-            role: Role::Leader,
-            leader: Some(old[1]),
-            leader_silence: None,
-            term: 1,
             last_index: 5000,
             committed: Some(LogId { term: 1, index: 5000 }),
-            applied: None,
-            purged: None,
-            membership: None,
-            joint: false,
-            membership_committed: true,
             voters: old.to_vec(),
-            next_voters: Vec::new(),
             learners: vec![added],
             matched: old.iter().map(|replica| (*replica, 5000)).chain([(added, matched)]).collect(),
-            answered: Vec::new(),
-            quorum_acked: None,
-            unconfirmed: Some(std::time::Duration::ZERO),
+            ..leader_status(old[1])
         }
     }
 

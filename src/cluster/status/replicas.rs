@@ -104,6 +104,7 @@ pub(super) fn is_moving(desired: &Desired, status: &Status, is_halted: bool) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::testing::leader_status;
     use crate::types::LogId;
 
     const HERE: ReplicaId = ReplicaId(1 << 32 | 1);
@@ -114,24 +115,14 @@ mod tests {
 
     fn leader(others: &[(ReplicaId, u64, Option<Duration>)]) -> Status {
         Status {
-            role: Role::Leader,
-            leader: Some(HERE),
-            leader_silence: None,
-            term: 1,
             last_index: 60_000,
             committed: Some(LogId { term: 1, index: 50_000 }),
-            applied: None,
-            purged: None,
-            membership: None,
-            joint: false,
-            membership_committed: true,
             voters: std::iter::once(HERE).chain(others.iter().map(|(id, ..)| *id)).collect(),
-            next_voters: Vec::new(),
-            learners: Vec::new(),
             matched: others.iter().map(|(id, matched, _)| (*id, *matched)).collect(),
             answered: others.iter().filter_map(|(id, _, ago)| Some((*id, (*ago)?))).collect(),
             quorum_acked: Some(RECENT),
             unconfirmed: None,
+            ..leader_status(HERE)
         }
     }
 

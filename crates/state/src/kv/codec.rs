@@ -331,14 +331,7 @@ mod tests {
 
     #[test]
     fn records_of_a_newer_version_are_not_reported_as_corrupted() {
-        let record = Record {
-            value: "v".into(),
-            version: 1,
-            create_revision: 1,
-            mod_revision: 1,
-            etag: Default::default(),
-            expiry: 0,
-        };
+        let record = crate::kv::testing::first_record("v".into());
         let good = encode_stored(b"k", 9, Some(&record));
         // Offsets of the kind and the flags.
         for at in [0, 1] {

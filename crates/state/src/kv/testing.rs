@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::{HashAt, Response, decode_response};
+use super::{HashAt, Record, Response, decode_response};
 
 /// Decodes the response to [`Command::ComputeHash`](super::Command::ComputeHash).
 pub fn computed_hash(response: Bytes) -> HashAt {
@@ -20,4 +20,9 @@ pub fn last_stamped_index(keyspace: &rushkv_raft::Keyspace) -> u64 {
         .get(super::machine::TIME)
         .unwrap()
         .map_or(0, |stored| super::expiry::Time::decode(stored).unwrap().index)
+}
+
+/// Returns a record that the write at revision 1 has created, and that does not expire.
+pub fn first_record(value: Bytes) -> Record {
+    Record { value, version: 1, create_revision: 1, mod_revision: 1, etag: Default::default(), expiry: 0 }
 }

@@ -17,14 +17,7 @@ fn split(phase: SplitPhase) -> Split {
 }
 
 fn record(value: &'static str) -> Record {
-    Record {
-        value: value.into(),
-        version: 1,
-        create_revision: 1,
-        mod_revision: 1,
-        etag: Default::default(),
-        expiry: 0,
-    }
+    crate::kv::testing::first_record(value.into())
 }
 
 #[test]
