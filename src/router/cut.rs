@@ -58,9 +58,6 @@ impl Copies {
         // A shutdown does not wait for this call.
         drop(self.leaders.enter()?);
         let call = Call::internal(Instant::now() + CALL_TIMEOUT);
-        self.leaders
-            .attempt(&*self.leaders.replicas, peer::State { partition, generation }, &call)
-            .await
-            .result
+        self.leaders.attempt(&*self.leaders.replicas, peer::State { partition, generation }, &call).await
     }
 }

@@ -40,10 +40,7 @@ impl Feeds {
         {
             return self.leaders.replicas.feed_local(request, call).await;
         }
-        self.leaders
-            .attempt(&*self.leaders.replicas, peer::Feed { request: Box::new(request) }, call)
-            .await
-            .result
+        self.leaders.attempt(&*self.leaders.replicas, peer::Feed { request: Box::new(request) }, call).await
     }
 
     async fn backfill(&self, partition: PartitionId, ring: &Ring) {

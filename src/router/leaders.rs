@@ -109,9 +109,16 @@ impl Leaders {
             let mut retry = Retry::new(rule(next.properties()));
             self.peers.check_rights(retry.kind(), call)?;
             loop {
-                let delivery = self.attempt(here, next, call).await;
-                node = delivery.node;
-                match delivery.result {
+                let properties = next.properties();
+                let leader = self.leader_of(properties.group);
+                node = leader.as_ref().ok().copied();
+                let result = match leader {
+                    Ok(node) => {
+                        self.attempt_at(here, node, &[properties.group], properties, next, call).await
+                    }
+                    Err(error) => Err(error),
+                };
+                match result {
                     Err(error) => self.pause(&mut retry, error, call).await?,
                     done => return done,
                 }
@@ -156,27 +163,30 @@ impl Leaders {
         here: &impl Handler<R>,
         request: R,
         call: &Call,
-    ) -> Delivery<R::Response> {
-        let group = request.properties().group;
-        match self.leader_of(group) {
-            Ok(node) => Delivery {
-                result: self.attempt_at(here, node, &[group], request, call).await,
-                node: Some(node),
-            },
-            Err(error) => Delivery { result: Err(error), node: None },
-        }
+    ) -> Result<R::Response> {
+        let properties = request.properties();
+        self.attempt_at(
+            here,
+            self.leader_of(properties.group)?,
+            &[properties.group],
+            properties,
+            request,
+            call,
+        )
+        .await
     }
 
-    /// Makes one attempt to run a request on a node that should lead all of `groups`.
+    /// Makes one attempt to run a request on a node that should lead all of `groups`. The caller passes its properties,
+    /// because a future that looks at the request needs memory for a second copy.
     pub(super) async fn attempt_at<R: Request>(
         &self,
         here: &impl Handler<R>,
         node: NodeId,
         groups: &[GroupId],
+        Properties { kind, is_counted, .. }: Properties,
         request: R,
         call: &Call,
     ) -> Result<R::Response> {
-        let Properties { kind, is_counted, .. } = request.properties();
         let is_local = self.view.own_number() == Some(node);
         if is_counted {
             self.metrics.count_attempt(is_local);

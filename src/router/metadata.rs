@@ -60,7 +60,7 @@ impl MetadataGroup {
         let request =
             peer::Propose { group: GroupId::META, command: meta::encode_command(command), attempt: None };
         let propose = || async {
-            let answer = self.leaders.attempt(&*self.leaders.replicas, request.clone(), call).await.result?;
+            let answer = self.leaders.attempt(&*self.leaders.replicas, request.clone(), call).await?;
             match meta::decode_response(&answer) {
                 // An earlier attempt may have taken the rights of its own actor away, so this is an error of the attempt.
                 Ok(meta::Response::Denied) => {

@@ -27,7 +27,7 @@ use crate::error::Result;
 use crate::kv;
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
-use crate::peer;
+use crate::peer::{self, Request as _};
 use crate::placement;
 use crate::request::{Consistency, ScanPage, ScanQuery};
 use crate::types::{NodeId, PartitionId};
@@ -135,7 +135,9 @@ impl Scans {
             return call_pins(&self.leaders, part.leader, request, call).await;
         }
         let groups = Vec::from_iter(part.partitions.keys().copied().map(PartitionId::group));
-        self.leaders.attempt_at(&*self.leaders.replicas, part.leader, &groups, request, call).await
+        self.leaders
+            .attempt_at(&*self.leaders.replicas, part.leader, &groups, request.properties(), request, call)
+            .await
     }
 }
 
