@@ -2,7 +2,8 @@
 //! (`docs/decisions/fair-shares.md`). Cheap calls never get here.
 //!
 //! A job names its cost in bytes, and waits until the budget has room for it. Each user has a queue for each [`Kind`] of
-//! work. The queue that was served least goes next, and none may hold more than half of the budget.
+//! work. The queue that was served least goes next, and none may hold more than half of the budget. That share is
+//! fixed, unlike those of `fair_limit`, so that a job that has waited for its turn always fits into it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

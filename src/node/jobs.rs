@@ -1,7 +1,13 @@
-//! All that a node runs in the background. The node and the simulation both start this list.
+//! The jobs that a node runs in the background. The node and the simulation both start this list. Their names are labels of a
+//! metric, and `docs/operations/alerts.md` explains them to operators.
 //!
-//! Besides, each open replica has the tasks of its Raft group (`crates/raft/src/group/mod.rs`), one that removes expired
-//! records, and one that ends transactions (both in `cluster/moves/open.rs`). Connections and watches have tasks while they last.
+//! All other tasks and threads belong to a part, and end with it:
+//!
+//! - Each open replica has the tasks of its Raft group (`crates/raft/src/group/mod.rs`), one that notices when the group stops
+//!   (`Replicas::watch_group`), one that removes expired records, and one that ends transactions (both in `cluster/moves/open.rs`).
+//! - The log has a thread that writes it, and the engines have threads for their journals and merges (`crates/storage/`).
+//! - `daemon/` runs the servers, the hang detector, systemd's watchdog, and the thread that prints log lines.
+//! - Connections and watches have tasks while they last.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -57,12 +63,12 @@ pub(crate) fn list(
     check(replicas, status);
     let mut jobs = vec![
         // Keep the log short, the engine small and health current.
-        Job::new("log_failure", replicas, checkpoints::watch_log),
+        Job::new("log_monitor", replicas, checkpoints::watch_log),
         Job::new("checkpoints", replicas, |part, pulse| checkpoints::run(part, pulse, checkpoint_seconds))
             .hangs_after(LONG),
         Job::every("sweeps", SECOND, replicas, checkpoints::sweep).hangs_after(VERY_LONG),
         Job::new("old_values", replicas, old_values::run).hangs_after(LONG),
-        Job::every("checks", SECOND, status, move |status| {
+        Job::every("health", SECOND, status, move |status| {
             check(&of_checks, &status);
             ready(Ok(()))
         }),

@@ -4,7 +4,8 @@
 //!
 //! 1. The old leader refuses the request, or can't be reached. It had no effect, so it goes to the new leader after a pause.
 //! 2. The old leader stays silent. A second after this node has learned of the new one, a read is repeated there, and a write
-//!    ends with an unknown outcome. Only its client can repeat it safely, with its request id.
+//!    ends with an unknown outcome. Only its client can repeat it safely, with its request id. A node without a replica of
+//!    the group does not learn of elections, and waits until the connection breaks or the deadline passes.
 //! 3. The old leader has logged a write, and loses its term. The outcome is unknown, too.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! Decides whether the router repeats a call after an error. Each of its loops asks [`Retry::next`], which has no side effects.
+//! Decides whether the router repeats a call after an error. [`Retry::next`] has no side effects.
+//! Watches and the resolver of transactions never give up, so they have loops of their own.
 
 use std::time::Duration;
 

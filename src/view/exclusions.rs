@@ -11,7 +11,7 @@ pub struct Exclusions {
     pub fenced: Option<String>,
     /// The leader of group 0 contradicts this node. That never ends.
     pub contradicted: Option<String>,
-    /// The node runs on an old copy of a member. Lasts until an operator accepts the loss of the original.
+    /// The node is isolated, because it runs on an old copy of a member. Lasts until an operator accepts the loss of the original.
     pub outdated: Option<String>,
 }
 

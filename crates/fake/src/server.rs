@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use rushkv_protocol::error::{Error, Reason, to_status};
+use rushkv_protocol::exclusions::NODE_REMOVED;
 use rushkv_protocol::proto::v1;
 use rushkv_protocol::proto::v1::pipeline_request::Call;
 use rushkv_protocol::proto::v1::write_operation::Operation;
@@ -309,7 +310,7 @@ impl State {
             problems.push(problem("PARTITION_WITHOUT_LEADER", "partition 1 has no leader"));
         }
         if self.is_removed.load(Ordering::SeqCst) {
-            problems.push(problem("NODE_REMOVED", "node \"node1\" was removed from its cluster"));
+            problems.push(problem(NODE_REMOVED, "node \"node1\" was removed from its cluster"));
         }
         let nodes = u32::try_from(self.nodes.lock().len()).unwrap();
         let settings = self.settings.lock();

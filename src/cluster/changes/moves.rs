@@ -16,7 +16,7 @@ impl Changes {
     /// Pauses, resumes or cancels moves, or finishes a split, on behalf of `by`. Repeated calls have no effect.
     ///
     /// # Errors
-    /// Returns [`Reason::InvalidArgument`] if a field is missing, and [`Reason::ClusterRefused`] if the change to
+    /// Returns `Reason::InvalidArgument` if a field is missing, and `Reason::ClusterRefused` if the change to
     /// cancel is no longer the latest one, or if the split has not stopped.
     pub async fn control_moves(
         &self,

@@ -161,7 +161,7 @@ impl Membership {
     /// Lets this node, whose name must be `name`, serve clients again. Returns whether it was fenced.
     ///
     /// # Errors
-    /// Returns [`Reason::InvalidArgument`] if this is another node.
+    /// Returns `Reason::InvalidArgument` if this is another node.
     pub async fn unfence(&self, name: &str, by: &meta::Actor) -> Result<bool> {
         self.check_own_name(name)?;
         let mut fence = self.fence.lock().await;

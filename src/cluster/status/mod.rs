@@ -67,7 +67,7 @@ impl ClusterInfo {
     /// current members.
     ///
     /// # Errors
-    /// Returns [`Reason::Unavailable`], so that clients ask another node.
+    /// Returns `Reason::Unavailable`, so that clients ask another node.
     pub fn of_member(self) -> Result<ClusterInfo> {
         match rushkv_protocol::removed(&self.summary) {
             Some(problem) => Err(refused(&problem.message).with(rushkv_protocol::rpc::HAS_HINT, true)),

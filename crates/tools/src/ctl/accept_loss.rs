@@ -8,6 +8,7 @@ use serde_json::json;
 use crate::terminal::{Format, Outcome, Printer};
 use rushkv_client::Client;
 use rushkv_client::error::{Error, Reason};
+use rushkv_protocol::exclusions::{GROUP0_CONTRADICTED, NODE_OUTDATED};
 use rushkv_protocol::proto::v1;
 use rushkv_protocol::rpc::HAS_HINT;
 
@@ -17,12 +18,12 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The nodes of these problems are those whose writes would be given up.
-const WAITING: [&str; 2] = ["NODE_OUTDATED", "VOTER_MISSING"];
+const WAITING: [&str; 2] = [NODE_OUTDATED, "VOTER_MISSING"];
 
 /// While one of these problems exists, the job is not done.
 const UNFINISHED: [&str; 5] = [
-    "NODE_OUTDATED",
-    "GROUP0_CONTRADICTED",
+    NODE_OUTDATED,
+    GROUP0_CONTRADICTED,
     "VOTER_MISSING",
     "GROUP0_WITHOUT_LEADER",
     "PARTITION_WITHOUT_LEADER",

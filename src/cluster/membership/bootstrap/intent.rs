@@ -3,7 +3,7 @@
 //! `BOOTSTRAP` contains the bootstrap that the node takes part in. It exists from the first node's `Prepare` until the
 //! cluster is created. `JOINING` names the cluster to join, and its addresses. It exists from the moment a node dissolves
 //! its own single-node cluster, rejoins, is admitted or is recovered, until its replica of group 0 lists it as a member. A node
-//! that has one of these two files does not take part in any other cluster. For `FENCE`, see `membership/standing.rs`.
+//! that has one of these two files does not take part in any other cluster. For `FENCE`, see `lost_state/standing.rs`.
 
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
