@@ -30,7 +30,7 @@ pub enum Lane {
     /// Calls for several keys. Each has an HTTP/2 stream of its own.
     Batch,
     /// Steps of transactions. They share a pipeline on a connection of their own, because their transactions can occupy the
-    /// other one.
+    /// other one. A step runs until its deadline even if its caller has left; the resolver frees what it then locks.
     Step,
     /// Steps with large answers, or that have to end with their caller. Each has a stream on the connection for steps.
     LongStep,

@@ -75,7 +75,7 @@ pub(crate) fn list(
         // Make the replicas match group 0, and group 0 match the nodes that are up.
         Job::new("open_replicas", reconciler, moves::open::run).hangs_after(LONG),
         Job::new("ranges", reconciler, moves::ranges::run),
-        Job::new("splits", reconciler, moves::split::run),
+        Job::new("splits", reconciler, moves::split::run).hangs_after(LONG),
         Job::new("moves", reconciler, moves::execute::run).hangs_after(LONG),
         Job::new("healing", healer, healing::run),
         Job::every(

@@ -23,7 +23,7 @@ pub struct Job {
 type StepStart = Mutex<Option<Instant>>;
 
 /// Tells the supervisor when a job waits for work. All other time counts towards its present step.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Pulse(Arc<StepStart>);
 
 /// The supervisor's side of a [`Pulse`].

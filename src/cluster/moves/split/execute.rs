@@ -26,6 +26,7 @@ use crate::request::{FeedRequest, Span};
 use crate::router::Router;
 use crate::router::feed::CALL_TIMEOUT;
 use crate::runtime::injected;
+use crate::supervisor::Pulse;
 use crate::types::PartitionId;
 use crate::view::ClusterView;
 
@@ -59,6 +60,7 @@ pub(super) struct Job {
     import_id: ImportId,
     /// The import that the next one follows.
     last: Imported,
+    pulse: Pulse,
 }
 
 /// Some consecutive local records, and where the next ones start.
@@ -72,6 +74,7 @@ impl Job {
         parent: PartitionId,
         child: PartitionId,
         attempt: u64,
+        pulse: Pulse,
     ) -> Job {
         Job {
             view: reconciler.view.clone(),
@@ -83,10 +86,12 @@ impl Job {
             parent,
             child,
             last: Imported::default(),
+            pulse,
         }
     }
 
     pub async fn run(mut self) {
+        self.pulse.beat();
         let result = if self.id == self.parent { self.run_parent().await } else { self.run_child().await };
         self.show_problem(result.err().map(|error| error.message));
     }
@@ -142,6 +147,7 @@ impl Job {
         let mut shortage = None;
         let mut space_check_at = Instant::now();
         loop {
+            self.pulse.beat();
             let (state, split) = self.current()?;
             if split.phase != SplitPhase::Copying {
                 child.stage = Stage::Switching;
@@ -329,6 +335,7 @@ impl Job {
         let range = range.ok_or_else(|| self.view.moved_error(self.id, [].iter()))?;
         let mut progress = self.resume(generation).await?;
         loop {
+            self.pulse.beat();
             let (state, mut split) = self.current()?;
             if injected!(CleansUpEarly) && split.phase == SplitPhase::Switching {
                 split.phase = SplitPhase::Cleaning;

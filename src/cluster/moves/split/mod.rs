@@ -65,11 +65,11 @@ pub(crate) async fn run(reconciler: Arc<Reconciler>, pulse: Pulse) -> Ending {
             let Some(replica) = reconciler.replicas.replica(id) else { continue };
             if replica.group.leads() && busy.insert(id) {
                 attempt += 1;
-                let job = Job::new(&reconciler, id, replica, parent, split.child, attempt);
+                let job = Job::new(&reconciler, id, replica, parent, split.child, attempt, pulse.clone());
                 jobs.push(run_job(id, job));
             }
         }
-        // Each split reports by itself why it does not continue.
+        let is_idle = jobs.is_empty();
         let trigger = async {
             tokio::select! {
                 biased;
@@ -78,7 +78,8 @@ pub(crate) async fn run(reconciler: Arc<Reconciler>, pulse: Pulse) -> Ending {
                 () = sleep(if splits.is_empty() { IDLE_INTERVAL } else { CHECK_INTERVAL }) => {}
             }
         };
-        pulse.wait(trigger).await;
+        // While jobs run, they tell the pulse of their steps.
+        if is_idle { pulse.wait(trigger).await } else { trigger.await }
     }
 }
 
