@@ -1,12 +1,12 @@
 // A module of its own, so that applications don't inherit etcd's dependencies.
 module github.com/rushkv/rushkv/benches/go
 
-go 1.26.0
+go 1.27.0
 
 replace github.com/rushkv/rushkv/clients/go => ../../clients/go
 
 require (
-	github.com/magiconair/properties v1.8.0
+	github.com/magiconair/properties v1.19.0
 	github.com/pingcap/go-ycsb v1.0.3
 	github.com/rushkv/rushkv/clients/go v0.0.0-00010101000000-000000000000
 	go.etcd.io/etcd/client/v3 v3.7.5
@@ -15,7 +15,7 @@ require (
 
 require (
 	github.com/HdrHistogram/hdrhistogram-go v1.1.2 // indirect
-	github.com/cenkalti/backoff/v7 v7.0.3 // indirect
+	github.com/cenkalti/backoff/v7 v7.1.5 // indirect
 	github.com/coreos/go-semver v0.3.1 // indirect
 	github.com/coreos/go-systemd/v22 v22.7.0 // indirect
 	github.com/golang/protobuf v1.5.4 // indirect
@@ -32,8 +32,8 @@ require (
 	go.uber.org/zap v1.27.1 // indirect
 	golang.org/x/net v0.64.0 // indirect
 	golang.org/x/sys v0.51.0 // indirect
-	golang.org/x/text v0.44.0 // indirect
+	golang.org/x/text v0.45.0 // indirect
 	google.golang.org/genproto/googleapis/api v0.0.0-20260921155816-b14227669459 // indirect
-	google.golang.org/genproto/googleapis/rpc v0.0.0-20260921155816-b14227669459 // indirect
+	google.golang.org/genproto/googleapis/rpc v0.0.0-20261221170044-6871568f69e5 // indirect
 	google.golang.org/protobuf v1.36.12 // indirect
 )
