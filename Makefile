@@ -25,7 +25,7 @@ CARGO_CYCLONEDX_VERSION    := 0.5.10
 HELM_VERSION               := 4.2.0
 NFPM_VERSION               := 2.45.0
 # From PyPI.
-ZIG_PACKAGES               := cargo-zigbuild==0.24.1 ziglang==0.15.2 maturin==1.17.2
+ZIG_PACKAGES               := cargo-zigbuild==0.24.1 ziglang==0.15.2 maturin==1.17.3
 
 BINARIES := rushkv rushkvctl rushkv-cli
 TARGET   := $(or $(CARGO_TARGET_DIR),target)
@@ -59,10 +59,9 @@ CARGO_ZIGBUILD     := $(CACHE)/tools/$(subst ==,-,$(subst $() ,-,$(ZIG_PACKAGES)
 RELEASE_TOOLS      := $(CARGO_ABOUT) $(CARGO_CYCLONEDX) $(HELM) $(NFPM) $(CARGO_ZIGBUILD)
 ADVISORIES         := https://github.com/rustsec/advisory-db
 
-# Debian packages for packaging and the system tests. Node.js and npm are not included, because other distributions ship
-# them as one package.
-DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables openssl procps prometheus python3 \
-        python3-venv rpm rpmlint shellcheck systemd systemd-container util-linux e2fsprogs libfaketime \
+# Debian packages for packaging and the system tests. Debian's Python and Node.js are too old for them.
+DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables openssl procps prometheus \
+        rpm rpmlint shellcheck systemd systemd-container util-linux e2fsprogs libfaketime \
         etcd-client etcd-server redis-server buildah chromium curl nginx-light \
         binutils-aarch64-linux-gnu libgcc-s1-arm64-cross qemu-user
 
@@ -183,7 +182,6 @@ book: $(BOOK_TOOLS)/bin/mdbook ## build the documentation with search into targe
 test-deps: ## install the Debian packages for packaging and system tests (as root)
 	@set -eu; missing=; for p in $(DEBS); do \
 		dpkg-query -W -f='$${Status}' $$p 2>/dev/null | grep -q 'ok installed' || missing="$$missing $$p"; done; \
-	for c in node npm; do command -v $$c >/dev/null || missing="$$missing nodejs npm"; done; \
 	if [ -z "$$missing" ]; then echo "test-deps: all packages are installed"; else \
 		export DEBIAN_FRONTEND=noninteractive RUNLEVEL=1; \
 		echo "test-deps: installing$$missing"; apt-get -qq update; \

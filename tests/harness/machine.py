@@ -25,7 +25,7 @@ def _parent_and_inner_pid(pid):
         with open(f"/proc/{pid}/status", encoding="ascii", errors="replace") as status:
             fields = dict(line.rstrip("\n").split(":", 1) for line in status)
         return int(fields["PPid"]), [int(part) for part in fields["NSpid"].split()]
-    except (OSError, KeyError, ValueError):
+    except OSError, KeyError, ValueError:
         return None
 
 

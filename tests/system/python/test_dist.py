@@ -37,7 +37,7 @@ class Target:
         self.symbols = DIST / f"rushkv-{VERSION}-debug-symbols-{processor}.tar.gz"
         self.deb = DIST / f"rushkv_{VERSION}-1_{debian}.deb"
         self.rpm = DIST / f"rushkv-{VERSION}-1.{processor}.rpm"
-        self.wheel = DIST / f"rushkv-{VERSION}-cp310-abi3-manylinux_2_28_{processor}.whl"
+        self.wheel = DIST / f"rushkv-{VERSION}-cp315-abi3-manylinux_2_28_{processor}.whl"
         self.gateway_tarball = DIST / f"rushkv-etcd-{VERSION}-linux-{processor}.tar.gz"
         self.names = {path.name for path in (self.tarball, self.symbols, self.deb, self.rpm, self.wheel)}
         self.names |= {
@@ -146,7 +146,7 @@ def test_the_wheel_installs_without_a_registry_and_a_program_uses_it(scratch, no
 
 
 def test_a_python_for_arm_uses_its_wheel(scratch, node):
-    python = conda_environment(f"--platform={ARM.conda}", "--no-pyc", "python=3.11") / "bin/python"
+    python = conda_environment(f"--platform={ARM.conda}", "--no-pyc", "python=3.15") / "bin/python"
     with zipfile.ZipFile(ARM.wheel) as archive:
         archive.extractall(scratch)
     run([*ARM.launcher(), python, "-c", USE_LIBRARY], cwd=scratch, env={"RUSHKV_URL": node.address})
