@@ -1,6 +1,6 @@
 # Builds the image from source. docs/operations/container.md shows how to run it.
 # The C library of BASE must be at least as new as that of RUST.
-ARG RUST=docker.io/library/rust:1.95-bookworm
+ARG RUST=docker.io/library/rust:1.100-bookworm
 ARG BASE=docker.io/library/debian:stable-slim
 
 FROM ${RUST} AS build

@@ -384,7 +384,7 @@ impl Grant {
         let (share, at) = (&*self.share, self.resource as usize);
         let own = share.own[at].fetch_add(amount, Relaxed) + amount;
         let with = |total| (own <= share.part_at(self.resource, total)).then_some(total + amount);
-        if share.pools.total[at].fetch_update(Relaxed, Relaxed, with).is_err() {
+        if share.pools.total[at].try_update(Relaxed, Relaxed, with).is_err() {
             share.own[at].fetch_sub(amount, Relaxed);
             return Err(share.overloaded(self.resource));
         }

@@ -48,7 +48,9 @@ pub fn given(input: &[u8]) -> bool {
     let variables: Vec<(OsString, OsString)> = words
         .get(5..)
         .unwrap_or_default()
-        .chunks_exact(2)
+        .as_chunks::<2>()
+        .0
+        .iter()
         .map(|pair| (os(&[b"RUSHKV__", pair[0]].concat()), os(pair[1])))
         .collect();
     let mut layers = Layers::default();

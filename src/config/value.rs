@@ -377,10 +377,7 @@ fn bytes(raw: &RawValue, min: u64) -> Result<u64, ValueError> {
     const HINT: &str = "use a number of bytes, or a string such as \"128MiB\" or \"1GiB\"";
     let size = match raw {
         RawValue::Integer(number) => u64::try_from(*number).ok(),
-        RawValue::Text(text) | RawValue::Untyped(text) => match units::size(text) {
-            Ok(size) => Some(size),
-            Err(invalid) => return Err(invalid.into()),
-        },
+        RawValue::Text(text) | RawValue::Untyped(text) => Some(units::size(text)?),
         RawValue::List(_) => return invalid("expected a size, found a list", HINT),
         RawValue::Other(kind, _) => return invalid(format!("expected a size, found a {kind}"), HINT),
     };

@@ -63,18 +63,11 @@ def _check_out(commit: str, tree: pathlib.Path) -> None:
 def _copy_dependencies(source: pathlib.Path, target: pathlib.Path) -> None:
     """Copy the dependencies that cargo has built for the working tree, which saves most of the time.
 
-    Cargo would take this project's own crates for current, and so return the new programs. They are left out, and so are the
-    programs, whose names have no extension.
+    Cargo would take this project's own crates for current, and so return the new programs. They are left out.
     """
-
-    def is_own(directory: str, names: list[str]) -> list[str]:
-        if pathlib.Path(directory).parent != source:
-            return []
-        return [name for name in names if "rushkv" in name or (directory.endswith("deps") and "." not in name)]
-
-    for part in (".fingerprint", "build", "deps"):
-        if (source / part).exists():
-            shutil.copytree(source / part, target / part, ignore=is_own, symlinks=True)
+    for package in source.glob("build/*"):
+        if "rushkv" not in package.name:
+            shutil.copytree(package, target / "build" / package.name, symlinks=True)
 
 
 def _build_programs(tree: pathlib.Path, directory: pathlib.Path) -> None:

@@ -41,8 +41,8 @@ use std::path::PathBuf;
 /// Returns the path of `rushkv`, `rushkvctl` or `rushkv-cli` from the same build as the running test.
 #[track_caller]
 pub fn program(name: &str) -> PathBuf {
-    // Cargo puts tests into `deps`, below the directory with the programs.
-    let path = std::env::current_exe().unwrap().parent().unwrap().with_file_name(name);
+    // Cargo puts tests into `build/PACKAGE/HASH/out`, below the directory with the programs.
+    let path = std::env::current_exe().unwrap().ancestors().nth(5).unwrap().join(name);
     assert!(path.exists(), "{} does not exist; `make build MODE=dev` builds it", path.display());
     path
 }

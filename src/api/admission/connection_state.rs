@@ -146,9 +146,8 @@ impl Connection {
 
     /// Charges a stranger's budget.
     fn spend(&self, bytes: usize) {
-        let rest = |budget: usize| Some(budget.saturating_sub(bytes)).filter(|_| budget > 0);
-        if self.is_stranger()
-            && self.budget.fetch_update(Relaxed, Relaxed, rest).is_ok_and(|had| had <= bytes)
+        let rest = |budget: usize| (budget > 0).then_some(budget.saturating_sub(bytes));
+        if self.is_stranger() && self.budget.try_update(Relaxed, Relaxed, rest).is_ok_and(|had| had <= bytes)
         {
             self.over_budget.notify_one();
         }

@@ -171,7 +171,7 @@ async fn serve_client(
     // If clients need a token, the connection stays replaceable until a token arrives. Otherwise, anyone could use up
     // all connections.
     let is_stranger = dispatch.gate.authenticator.needs_token(remote);
-    let replaceable = Some(opening.replaceable).filter(|_| is_stranger);
+    let replaceable = is_stranger.then_some(opening.replaceable);
     let state = Connection::new(&dispatch.pools, (remote, opening.address), is_stranger, replaceable);
     let has_share = remote != Remote::Anonymous || dispatch.gate.authenticator.admit_anonymous(&state);
     match dispatch.clients.clone().try_acquire_owned() {

@@ -43,7 +43,7 @@ pub(crate) async fn run(
     let mut reads = Reads::start(ReadProbe::new(engine_dir, crate::runtime::unix_ms()));
     let mut tick = tokio::time::interval_at(Instant::now() + MEASURE_INTERVAL, MEASURE_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    for number in 0.. {
+    for number in 0..=usize::MAX {
         pulse.wait(tick.tick()).await;
         let Some(me) = view.own_number() else { continue };
         let started = Instant::now();

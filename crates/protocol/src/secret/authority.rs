@@ -14,7 +14,7 @@ use p256::NistP256;
 use p256::ecdsa::signature::Signer as _;
 use p256::ecdsa::{DerSignature, SigningKey};
 use p256::elliptic_curve::Curve as _;
-use p256::elliptic_curve::bigint::{Encoding as _, U384};
+use p256::elliptic_curve::bigint::{NonZero, U384};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData as _, SignatureAlgorithm, date_time_ymd,
@@ -189,14 +189,12 @@ impl AuthorityKey {
         Hkdf::<Sha256>::new(None, &secret.0)
             .expand(KEY_PURPOSE, &mut bits)
             .expect("HKDF-SHA-256 can return up to 8160 bytes");
-        let order: U384 = NistP256::ORDER.resize();
-        let scalar = U384::from_be_slice(&bits)
-            .wrapping_rem(&order.wrapping_sub(&U384::ONE))
-            .wrapping_add(&U384::ONE)
-            .to_be_bytes();
+        let order: U384 = NistP256::ORDER.get().resize();
+        let modulus = NonZero::new(order.wrapping_sub(&U384::ONE)).expect("the order is above 1");
+        let scalar = U384::from_be_slice(&bits).rem(&modulus).wrapping_add(&U384::ONE).to_be_bytes();
         let key =
             SigningKey::from_slice(&scalar[16..]).expect("the number is at least 1 and below the order");
-        let point = key.verifying_key().to_encoded_point(false).as_bytes().to_vec();
+        let point = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
         AuthorityKey { key, point }
     }
 

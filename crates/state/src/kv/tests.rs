@@ -359,7 +359,7 @@ fn any_command() -> impl Strategy<Value = Bytes> {
         1 => (0..3000u64).prop_map(|revision| encode_command(&Command::Lift(Lift { revision, etag_seed: revision }))),
         2 => (any_op(), 0..3u64).prop_map(|(op, version)| {
             let record = Record { value: "1".into(), version, create_revision: 1, mod_revision: 2, etag: Default::default(), expiry: 100 * (version / 2) };
-            let records = [(op.key, Some(record).filter(|_| version > 0))].into();
+            let records = [(op.key, (version > 0).then_some(record))].into();
             encode_command(&Command::Import(Import { records, ..Import::default() }))
         }),
         2 => Just(Bytes::new()),

@@ -230,9 +230,9 @@ mod tests {
             let held = |zone: usize| {
                 (0..nodes.len()).filter(|n| shares.zone_of[*n] == zone).map(|n| real[n]).sum::<f64>()
             };
-            for zone in 0..shares.spreads.len() {
-                let most = (partitions * shares.spreads[zone].most as usize) as f64;
-                let least = (partitions * shares.spreads[zone].least as usize) as f64;
+            for (zone, spread) in shares.spreads.iter().enumerate() {
+                let most = (partitions * spread.most as usize) as f64;
+                let least = (partitions * spread.least as usize) as f64;
                 prop_assert!(held(zone) <= most || near(held(zone), most));
                 prop_assert!(held(zone) >= least || near(held(zone), least));
             }

@@ -103,7 +103,7 @@ fn check_table(table: &ListedTable, version: &Version) -> io::Result<TableFile> 
         let mut rest = &section[..];
         let count = rest.try_get_u32_le()? as usize;
         // Each item is an id, followed by three sizes.
-        let mut ids = rest.chunks_exact(32).map(|mut item| item.get_u64_le());
+        let mut ids = rest.as_chunks::<32>().0.iter().map(|item| item.as_slice().get_u64_le());
         if rest.len() != 32 * count || !ids.all(|id| version.blob_files.contains(&id)) {
             return Err(invalid("its list of blob files is corrupted"));
         }

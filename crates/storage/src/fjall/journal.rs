@@ -11,7 +11,7 @@
 //! in a checkpointed batch could be mistaken for a torn tail.
 //!
 //! # Journal format
-//! This is the format that `journal/entry.rs` in fjall 3.1.13 writes if compression is disabled. Integers are
+//! This is the format that `journal/entry.rs` in fjall 3.1.14 writes if compression is disabled. Integers are
 //! little-endian. A batch consists of a start, `count` items, and an end with the XXH3 checksum of the items.
 //! ```text
 //! start  01 | count u32 | sequence number u64

@@ -57,7 +57,8 @@ pub(super) fn check(dir: &Path) -> io::Result<()> {
 fn read(dir: &Path) -> io::Result<Starts> {
     let file = ignore_missing(fs::read(dir.join(FILE)))?.unwrap_or_default();
     let content = verified(&file).unwrap_or_default();
-    Ok(content.chunks_exact(16).map(|mut pair| (pair.get_u64_le(), pair.get_u64_le())).collect())
+    let pairs = content.as_chunks::<16>().0.iter().map(|pair| pair.as_slice());
+    Ok(pairs.map(|mut pair| (pair.get_u64_le(), pair.get_u64_le())).collect())
 }
 
 fn write(dir: &Path, starts: &Starts) -> io::Result<()> {

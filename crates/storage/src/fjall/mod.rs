@@ -2,7 +2,7 @@
 //! `docs/decisions/storage-engines.md` explains the design.
 //!
 //! # Why recovery restores a prefix of the batches
-//! [`Engine::recovers_prefix`] returns true because of how fjall 3.1.13 works:
+//! [`Engine::recovers_prefix`] returns true because of how fjall 3.1.14 works:
 //! - The order of the batches in the journal is the order in which they took effect (`commit` in `batch/mod.rs`).
 //! - Replay stops at the first incomplete batch (`journal/batch_reader.rs`), and gives each tree what its tables lack.
 //! - Tables only contain batches that are durable in the journal, because [`Db::seal`] fsyncs it first. fjall's own fsync

@@ -4,7 +4,7 @@
 //! error, or make lsm-tree 3.1 allocate 70 GB of memory, so that the process is killed without an explanation.
 //!
 //! # Format
-//! This is the format that lsm-tree 3.1.10 and sfa 1.0 write. Integers are little-endian, and checksums are XXH3-128.
+//! This is the format that lsm-tree 3.1.14 and sfa 1.0 write. Integers are little-endian, and checksums are XXH3-128.
 //! lsm-tree only replaces `keyspaces/N/current` after it has fsynced the new version file and its directory.
 //! ```text
 //! current     id u64 | checksum of the file v<id> u128 | 00

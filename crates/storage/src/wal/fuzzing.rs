@@ -182,7 +182,7 @@ pub fn run(input: &[u8]) -> bool {
         1 => {
             let (script, damage) = input.split_at(input.len().saturating_sub(6));
             let mut content = segment(1, None, script).content;
-            for at in damage.chunks_exact(3) {
+            for at in damage.as_chunks::<3>().0 {
                 let location = usize::from(u16::from_le_bytes([at[0], at[1]])) % content.len();
                 content[location] ^= at[2];
             }

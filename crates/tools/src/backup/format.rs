@@ -142,7 +142,7 @@ pub fn pack(key: &Key, name: &str, content: &[u8]) -> Result<Bytes> {
     let start = file.len();
     file.resize(start + lz4_flex::block::get_maximum_output_size(content.len()), 0);
     let length =
-        lz4_flex::compress_into(content, &mut file[start..]).expect("the buffer has the maximum size");
+        lz4_flex::block::compress_into(content, &mut file[start..]).expect("the buffer has the maximum size");
     file.truncate(start + length);
     let proof = key.seal(&salt, name, &mut file[HEADER_BYTES + salt.len()..]);
     file.extend(proof.as_ref());
@@ -163,7 +163,7 @@ pub fn unpack<M: Content>(key: &Key, name: &str, mut file: Vec<u8>) -> std::resu
     if size > FILE_BYTES_MAX {
         return Err(MALFORMED);
     }
-    let content = lz4_flex::decompress(block, size).map_err(|_| MALFORMED)?;
+    let content = lz4_flex::block::decompress(block, size).map_err(|_| MALFORMED)?;
     drop(file);
     if count_fields(&content, &M::LISTS).is_none_or(|count| count > FIELDS_MAX) {
         return Err(MALFORMED);

@@ -119,7 +119,7 @@ pub async fn no_space(testbed: &mut Testbed<'_>, node: usize) {
     victim.wait_until_serving().await;
     let writer = testbed.cluster.nodes[(node + 1) % NODES].channel();
     let writing = tokio::spawn(async move {
-        for number in 0.. {
+        for number in 0..=usize::MAX {
             // Ignore errors, because the node that runs out of space may be the leader of the partition.
             let _ = put(&writer, &bulk_key(number % 64), &bulk()).await;
         }

@@ -63,7 +63,7 @@ impl Sessions {
 }
 
 async fn observe(client: Client, number: usize, seen: Arc<Mutex<Seen>>) {
-    for round in 0_u64.. {
+    for round in 0..=u64::MAX {
         let key = format!("session-{number}-{round}");
         match overtime(&client, &key, TTLS[number % TTLS.len()]).await {
             Ok(late) => {

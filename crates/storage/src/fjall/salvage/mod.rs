@@ -153,7 +153,7 @@ impl TreeReader {
         if blob[4..20] != checksum.digest128().to_le_bytes() {
             return None;
         }
-        lz4_flex::decompress(&blob[value_at..], (address.bytes as usize).min(VALUE_BYTES_MAX)).ok()
+        lz4_flex::block::decompress(&blob[value_at..], (address.bytes as usize).min(VALUE_BYTES_MAX)).ok()
     }
 }
 

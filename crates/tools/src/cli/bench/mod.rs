@@ -299,7 +299,7 @@ impl Shared {
             return false;
         }
         let take = |left: u64| left.checked_sub(1);
-        self.calls_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+        self.calls_left.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 }
 
