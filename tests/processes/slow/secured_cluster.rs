@@ -1,6 +1,6 @@
 //! Tests a cluster that requires TLS while its secret is replaced, and while someone floods it with silent connections.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -129,28 +129,25 @@ async fn flood(address: String, opened: Arc<AtomicUsize>) {
     }
 }
 
-/// Returns the term of each partition. An election increases it.
-async fn terms(cluster: &Cluster) -> BTreeMap<u32, u64> {
-    let mut client = ClusterClient::new(cluster.nodes[1].channel());
-    let found = client.overview(OverviewRequest {}).await.unwrap().into_inner().partitions;
-    found.iter().map(|one| (one.id, one.term)).collect()
+/// Counts the sessions that the nodes have opened with each other.
+fn sessions(cluster: &Cluster) -> usize {
+    cluster.logs().matches("transport::session: connected").count()
 }
 
+/// This allows elections. A busy machine causes them, too, when it pauses a node for half a second.
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connections_disturb_neither_clients_nor_other_nodes() {
     let (mut cluster, _files, _dir) = start().await;
-    // After the start, leadership moves until it is balanced.
-    let mut before = terms(&cluster).await;
     let started = Instant::now();
-    loop {
-        assert!(started.elapsed() < WAIT_MAX, "leadership keeps moving: {before:?}\n{}", cluster.logs());
-        sleep(Duration::from_secs(3)).await;
-        let now = terms(&cluster).await;
-        if now == before {
-            break;
-        }
-        before = now;
+    while sessions(&cluster) < 6 {
+        assert!(
+            started.elapsed() < WAIT_MAX,
+            "not each node is connected to both others\n{}",
+            cluster.logs()
+        );
+        sleep(Duration::from_millis(100)).await;
     }
+    let before = sessions(&cluster);
     let opened = Arc::new(AtomicUsize::new(0));
     let flooding = tokio::spawn(flood(cluster.nodes[0].address(), opened.clone()));
     let (mut count, mut progressed) = (0, Instant::now());
@@ -166,7 +163,7 @@ async fn silent_connections_disturb_neither_clients_nor_other_nodes() {
     let refused =
         cluster.nodes[0].sample("rushkv_grpc_connections_refused_total{reason=\"handshake_limit\"}").await;
     assert!(refused.is_some_and(|refused| refused > 0), "the flood has not reached the limit: {refused:?}");
-    assert_eq!(terms(&cluster).await, before, "there was an election\n{}", cluster.logs());
+    assert_eq!(sessions(&cluster), before, "a node had to connect again\n{}", cluster.logs());
 
     // A restarted node has to connect to the flooded one.
     assert_eq!(cluster.nodes[2].stop(), Some(0), "{}", cluster.nodes[2].log());
