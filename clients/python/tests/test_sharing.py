@@ -92,6 +92,19 @@ def test_an_exit_stack_holds_a_lock_to_its_end(kv, key):
     assert lock.held
 
 
+def test_an_async_exit_stack_leaves_its_lock_after_pop_all(shared, key):
+    async def main():
+        lock = rushkv.asyncio.connect(shared.url, timeout=WAIT_MAX).lock(key)
+        async with contextlib.AsyncExitStack() as stack:
+            await stack.enter_async_context(lock)
+            stack.pop_all()
+        gc.collect()
+        assert lock.held
+        await lock.release()
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("statement", ["lock", "registration"])
 def test_an_exception_at_any_line_of_the_library_leaves_no_key(kv, key, statement):
     """A trace function stands for a signal handler, and raises its exception at one step after the other."""

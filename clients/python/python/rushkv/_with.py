@@ -1,13 +1,16 @@
 """Ends a lock or a registration together with its `with` statement, whatever interrupts that.
 
 A signal handler, such as that of a job's time limit, can raise an exception at the first instruction of `__exit__`, before any
-`try`. But a `with` statement looks up `__exit__` before it calls `__enter__`, and drops the result when it ends. So each lookup
-returns a new object, and native code ends the lease when that object is dropped.
+`try`. But a `with` statement looks up `__exit__` before it calls `__enter__`, and drops the result when it ends. So each such lookup
+returns a new object, and native code ends the lease when that object is dropped. Only `with` and `async with` use the
+instruction `LOAD_SPECIAL` for their lookup.
 """
 
 from __future__ import annotations
 
 import functools
+import opcode
+import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -44,9 +47,10 @@ class _ExitMethod:
         self._function = function
 
     def __get__(self, instance: object, kind: type | None = None) -> Callable[..., object]:
-        # An `ExitStack` looks at the class. It can't own a lease, because programs drop the result of `pop_all` to keep a lock.
-        if instance is None:
-            return self._function
+        # An `ExitStack` can't own a lease, because programs drop the result of `pop_all` to keep a lock.
+        caller = sys._getframe(1)
+        if opcode.opname[caller.f_code.co_code[caller.f_lasti]] != "LOAD_SPECIAL":
+            return self._function if instance is None else functools.partial(self._function, instance)
         statement = Statement()
         method = functools.partial(self._function, instance, statement=statement)
         statement.exit_method = _latest.method = weakref.ref(method)
