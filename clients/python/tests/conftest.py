@@ -24,9 +24,9 @@ def script(shared, key):
         prelude = f"import asyncio, gc, os, sys, threading, time, rushkv\nkv, key = rushkv.connect(timeout={WAIT_MAX}), {key!r}\n"
         env = {**os.environ, "RUSHKV_URL": url or shared.url}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-        started.append(
-            subprocess.Popen([sys.executable, "-u", "-c", prelude + textwrap.dedent(code)], env=env, **pipes)
-        )
+        # Python warns of each fork in a process with several threads.
+        python = [sys.executable, "-u", "-W", "ignore:This process:DeprecationWarning"]
+        started.append(subprocess.Popen([*python, "-c", prelude + textwrap.dedent(code)], env=env, **pipes))
         return started[-1]
 
     yield start
