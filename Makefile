@@ -219,9 +219,14 @@ fuzz: $(CARGO_FUZZ) ## run all decoders, or those in NAMES, under libFuzzer for 
 stage: $(if $(filter command,$(origin BUILT)),,build)
 	packaging/stage $(BUILT) $(PACKAGES)/stage
 
+# dpkg-shlibdeps has to find Debian's libgcc before that of another compiler, which belongs to no package. If it fails,
+# cargo-deb leaves out the dependencies, and still succeeds.
 deb: stage $(CARGO_DEB) ## build the .deb into target/packages
-	$(CARGO_DEB) --no-build --no-strip --quiet $(DEB_FLAGS) --output $(PACKAGES)/
-	@ls $(PACKAGES)/*.deb
+	@set -e; libraries=/usr/lib/$$(dpkg-architecture --query DEB_HOST_MULTIARCH); \
+		deb=$$(LD_LIBRARY_PATH=$$libraries $(CARGO_DEB) --no-build --no-strip --quiet $(DEB_FLAGS) --output $(PACKAGES)/); \
+		dpkg-deb --field "$$deb" Depends | grep -q libc6 \
+			|| { rm "$$deb"; echo "deb: a library of the programs belongs to no package; find it with ldd" >&2; exit 1; }; \
+		echo "$$deb"
 
 # The first versions of RHEL 8 can't read the default compression, zstd.
 rpm: stage $(CARGO_GENERATE_RPM) ## build the .rpm into target/packages
