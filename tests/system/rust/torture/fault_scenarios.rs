@@ -225,7 +225,7 @@ pub async fn replace_node(testbed: &mut Testbed<'_>, node: usize) {
     replace_in_place(testbed, node).await;
 }
 
-/// Starts a member without its data and without peers. The load must not use the cluster that it creates.
+/// Starts a member without its data and without peers. It has to wait for its disk, and serve nothing.
 pub async fn start_on_empty_disk(testbed: &mut Testbed<'_>, node: usize) {
     let peers: Vec<String> = testbed.cluster.nodes.iter().map(Daemon::address).collect();
     let victim = &mut testbed.cluster.nodes[node];
@@ -233,8 +233,7 @@ pub async fn start_on_empty_disk(testbed: &mut Testbed<'_>, node: usize) {
     let unmounted = victim.data_dir.with_extension("unmounted");
     std::fs::rename(&victim.data_dir, &unmounted).unwrap();
     victim.set(PEERS, None);
-    victim.start();
-    ctl_until_status(victim, &["cluster", "health"], false, |output| output.contains("NODE_FENCED")).await;
+    start_and_expect(victim, "is a member with another data directory").await;
     tokio::time::sleep(FAULT_DURATION).await;
     victim.kill();
     std::fs::remove_dir_all(&victim.data_dir).unwrap();
