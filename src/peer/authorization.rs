@@ -40,6 +40,12 @@ impl Peers {
         self.tokens.borrow().cut_off.as_ref().map_or(Ok(()), |why| Err(refused(why)))
     }
 
+    /// Returns whether the caller still has its rights, and no node has reported newer users than those that say so.
+    pub fn is_authorized_by_newest(&self, call: &Call) -> bool {
+        let is_newest = |own| own >= *self.network.users_revision().newest().borrow();
+        self.authorize_again(call).is_ok_and(|own| own == 0 || is_newest(own))
+    }
+
     /// Checks the rights of the caller again, and returns the revision to send with a request.
     pub(super) fn users_revision_for(&self, request: &PeerRequest, call: &Call) -> Result<u64> {
         match (self.authorize_again(call)?, request) {

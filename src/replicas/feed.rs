@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{LocalReplica, Replica, Replicas, costs};
+use super::{LocalReplica, Replica, Replicas, Source, costs};
 use crate::budget::Call;
 use crate::budget::work::Kind;
 use crate::error::{Error, Reason, Result, refused};
@@ -18,7 +18,7 @@ use crate::placement;
 use crate::raft::{Keyspace, KeyspaceView};
 use crate::replicas::serve::errors::suspect_error;
 use crate::replicas::serve::txn::Cleared;
-use crate::request::{BackfillRequest, Consistency, FeedRequest, FeedResponse, Span};
+use crate::request::{BackfillRequest, FeedRequest, FeedResponse, Span};
 use crate::runtime::{self, injected};
 use crate::types::PartitionId;
 
@@ -158,7 +158,7 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     fn leads(&self) -> bool {
-        (self.replica.group.leads() || injected!(FollowerFeeds)) && self.replica.is_intact()
+        self.replica.group.leads() && self.replica.is_intact()
     }
 
     /// Returns the current generation. Fails if that is below `least`.
@@ -208,8 +208,7 @@ impl Reader<'_> {
     async fn confirm(&self, ranges: &[Keys]) -> Result<Cleared> {
         let Reader { replicas, partition, .. } = *self;
         let deadline = self.call.deadline;
-        let (replica, keyspace) =
-            replicas.readable_replica(partition, Consistency::Linearizable, deadline).await?;
+        let (replica, keyspace) = replicas.readable_replica(partition, Source::Leader, deadline).await?;
         match self.awaits_locks {
             true => {
                 replicas.await_locks(partition, (&replica, &keyspace), Wanted::Ranges(ranges), deadline).await
@@ -249,9 +248,7 @@ impl Reader<'_> {
             if self.detail == Detail::Stored && copied.is_none() && matches!(bounds, Bounds::Generation(_)) {
                 // A restore finds the records that it replaces in this way, so the partition may be closed. A backup gets no
                 // further than this page then.
-                self.replicas
-                    .intact_replica(self.partition, Consistency::Linearizable, self.call.deadline)
-                    .await?;
+                self.replicas.intact_replica(self.partition, Source::Leader, self.call.deadline).await?;
                 Cleared::default()
             } else {
                 let copied = copied.iter().map(|copied| copied.keys.clone());

@@ -31,13 +31,14 @@ use crate::error::{Error, Reason, Result, refused};
 use crate::hint::START_OVER;
 use crate::lineage::Lineage;
 use crate::raft::{self, Carrier, Class, Disposal, Inbox, Log, Role, Route};
-use crate::request::{Consistency, Deadline};
+use crate::request::Deadline;
 use crate::supervisor::Supervisor;
 use crate::types::{GroupId, LogId, LogKey, PartitionId, ReplicaId};
 use crate::view::ClusterView;
 use crate::{kv, wal};
 use copy_rate::CopyRate;
 use scrub_requests::ScrubRequests;
+pub(crate) use serve::Source;
 pub(crate) use serve::txn::Commit;
 
 /// An fsync that takes longer than this counts as a hang. The limit is high because disks that stall for half a minute
@@ -282,7 +283,7 @@ impl Replicas {
         let partition = group.partition().ok_or_else(|| self.view.no_leader(group))?;
         let replica = self.replica(partition).ok_or_else(|| self.view.no_leader(group))?;
         let before = replica.group.status();
-        self.keyspace(partition, &replica.group, Consistency::Linearizable, deadline).await?;
+        self.keyspace(partition, &replica.group, Source::Leader, deadline).await?;
         // Check that the membership did not change while the leadership was being confirmed.
         let status = replica.group.status();
         let settled = status.role == Role::Leader && status.membership_committed && !status.joint;

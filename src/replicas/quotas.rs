@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::{Replica, Replicas, costs};
+use super::{Replica, Replicas, Source, costs};
 use crate::budget::Call;
 use crate::budget::work::Kind;
 use crate::error::Result;
 use crate::kv::{FullQuotas, Write};
 use crate::raft::{Recalled, Request};
-use crate::request::{Attempt, Consistency};
+use crate::request::Attempt;
 use crate::types::PartitionId;
 
 #[derive(Debug, Clone, Default, BorshSerialize, BorshDeserialize)]
@@ -64,8 +64,7 @@ impl Replicas {
         attempt: Option<Attempt>,
         call: &Call,
     ) -> Result<()> {
-        let (replica, keyspace) =
-            self.readable_replica(partition, Consistency::Linearizable, call.deadline).await?;
+        let (replica, keyspace) = self.readable_replica(partition, Source::Leader, call.deadline).await?;
         let keys: Vec<_> = writes.iter().map(|write| write.key.clone()).collect();
         let full = self.full_quotas();
         let writes = writes.to_vec();

@@ -97,7 +97,12 @@ impl Router {
             let request = peer::Get { partition, keys, consistency };
             async move {
                 match consistency {
-                    Consistency::Linearizable => self.leaders.call(&*self.replicas, request, call).await,
+                    Consistency::Linearizable => {
+                        match self.leaders.get_as_follower(partition, &request.keys, call).await {
+                            Some(found) => found,
+                            None => self.leaders.call(&*self.replicas, request, call).await,
+                        }
+                    }
                     Consistency::Stale => {
                         Delivery { result: self.leaders.call_replicas(request, call).await, node: None }
                     }

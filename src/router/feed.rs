@@ -8,11 +8,10 @@ use tokio::time::Instant;
 use super::leaders::Leaders;
 use crate::budget::Call;
 use crate::error::Result;
-use crate::kv::feed::{Backfill, Query, Read, Ring};
+use crate::kv::feed::{Backfill, Read, Ring};
 use crate::peer;
 use crate::replicas::feed::WAIT_MAX;
 use crate::request::{BackfillRequest, FeedRequest, FeedResponse};
-use crate::runtime::injected;
 use crate::supervisor::Ending;
 use crate::types::{NodeId, PartitionId};
 
@@ -34,12 +33,6 @@ impl Feeds {
         // A shutdown does not wait for this call.
         drop(self.leaders.enter()?);
         let call = &call.until(Instant::now() + CALL_TIMEOUT);
-        if injected!(FollowerFeeds)
-            && matches!(request.query, Query::Changes { wait: true, .. })
-            && self.leaders.replicas.replica(request.partition).is_some()
-        {
-            return self.leaders.replicas.feed_local(request, call).await;
-        }
         self.leaders.attempt(&*self.leaders.replicas, peer::Feed { request: Box::new(request) }, call).await
     }
 

@@ -87,8 +87,10 @@ impl Leaders {
         call: &Call,
     ) -> Routed<R::Response> {
         let request = || Ok(request(self.view.locate(key)?.1));
-        let Delivery { result, node } =
-            self.reach(here, request, |properties| Rule::Key(properties.kind), call).await;
+        self.routed(key, self.reach(here, request, |properties| Rule::Key(properties.kind), call).await)
+    }
+
+    pub(super) fn routed<T>(&self, key: &[u8], Delivery { result, node }: Delivery<T>) -> Routed<T> {
         Routed { leader: self.leader_hint(key, &result, node), result }
     }
 

@@ -1,11 +1,13 @@
 //! Runs each request where its partition is led: on this node's [`Replicas`], or on one of its [`Peers`]. A request is
-//! forwarded at most once. `leaders.rs` brings it there, and `retry.rs` decides whether it is repeated.
+//! forwarded at most once. `leaders.rs` brings it there, and `retry.rs` decides whether it is repeated. `follower.rs` keeps reads
+//! on this node if it can.
 
 mod batch;
 pub mod cluster_version;
 mod copy;
 mod cut;
 pub mod feed;
+mod follower;
 mod leader_lookup;
 mod leaders;
 mod metadata;
@@ -20,6 +22,7 @@ pub(crate) mod tests;
 pub(crate) mod txn;
 pub mod watcher;
 
+use std::slice;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -135,8 +138,7 @@ impl Router {
         self.leaders.call_by_key(&*self.replicas, &op.key, request, call).await
     }
 
-    /// Reads one key.
-    /// Also returns the leader if the request was forwarded to it.
+    /// Reads one key. Also returns the leader if that is another node, unless the read is stale.
     pub async fn get(&self, key: Bytes, consistency: Consistency, call: &Call) -> Routed<Option<kv::Record>> {
         let _running = match self.leaders.enter() {
             Ok(running) => running,
@@ -144,7 +146,16 @@ impl Router {
         };
         let request = |partition| peer::Get { partition, keys: vec![key.clone()], consistency };
         let found = match consistency {
-            Consistency::Linearizable => self.leaders.call_by_key(&*self.replicas, &key, request, call).await,
+            Consistency::Linearizable => {
+                if let Ok((_, partition)) = self.view.locate(&key)
+                    && let Some(found) =
+                        self.leaders.get_as_follower(partition, slice::from_ref(&key), call).await
+                {
+                    self.leaders.routed(&key, found)
+                } else {
+                    self.leaders.call_by_key(&*self.replicas, &key, request, call).await
+                }
+            }
             Consistency::Stale => {
                 let read =
                     || async { self.leaders.call_replicas(request(self.view.locate(&key)?.1), call).await };

@@ -153,7 +153,7 @@ pub fn boxed<'a, R: Request + 'a>(
 handlers! { Replicas as replicas, call:
     peer::Write { partition, write, attempt } => replicas.write_local(partition, write, attempt, call).await,
     peer::Propose { group, command, attempt } => propose(replicas, group, command, attempt, call).await,
-    peer::Get { partition, keys, consistency } => replicas.read_local(partition, &keys, consistency, call).await,
+    peer::Get { partition, keys, consistency } => replicas.read_local(partition, &keys, consistency.into(), call).await,
     peer::Scan { partitions, query } => replicas.scan_local(&partitions, &query, call).await,
     peer::Step { partition, step } => {
         replicas.view.require_member()?;

@@ -15,7 +15,7 @@ use crate::types::NodeId;
 /// both of them support, so that nodes can be upgraded one by one. Version 1 was only used during development.
 pub const PROTOCOL_MIN: u32 = 2;
 /// The newest protocol version that this program supports.
-pub const PROTOCOL_MAX: u32 = 2;
+pub const PROTOCOL_MAX: u32 = 3;
 
 /// The identity of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -178,7 +178,7 @@ mod tests {
             (
                 "protocol",
                 |h| (h.protocol_min, h.protocol_max) = (PROTOCOL_MAX + 1, 9),
-                &["n1", "n2", "3 to 9"],
+                &["n1", "n2", "4 to 9"],
             ),
             ("protocol", |h| (h.protocol_min, h.protocol_max) = (0, PROTOCOL_MIN - 1), &["n1", "0 to 1"]),
             ("protocol", |h| (h.protocol_min, h.protocol_max) = (5, 1), &["5 to 1"]),

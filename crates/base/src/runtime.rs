@@ -266,8 +266,6 @@ mod world {
         RingKeptAfterSnapshot,
         /// Claims to have the last revision that was evicted.
         FloorOffByOne,
-        /// Lets a watcher read from the local replica, even if it is not the leader.
-        FollowerFeeds,
         /// Reports the newest revision although the response is full.
         ProgressPassesChange,
         /// Reads the revision of a page after its view was opened.

@@ -5,7 +5,10 @@ pub use crate::types::FIRST_VERSION;
 /// The version after that of baa6e215.
 pub const VERSION_3: u32 = 3;
 
+/// Followers serve linearizable reads.
+pub const VERSION_4: u32 = 4;
+
 /// Returns the newest cluster version that this program supports.
 pub fn supported_version() -> u32 {
-    VERSION_3
+    VERSION_4
 }

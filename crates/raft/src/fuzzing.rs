@@ -12,8 +12,8 @@ use super::types::raft_log_id;
 use crate::network::message::{
     Request, decode_append_answer, decode_confirm_answer, decode_report, decode_snapshot_answer,
     decode_transfer_answer, decode_vote_answer, encode_append, encode_append_answer, encode_confirm,
-    encode_confirm_answer, encode_report, encode_report_request, encode_snapshot, encode_snapshot_answer,
-    encode_transfer, encode_transfer_answer, encode_vote_answer, encode_vote_request,
+    encode_confirm_answer, encode_position, encode_report, encode_report_request, encode_snapshot,
+    encode_snapshot_answer, encode_transfer, encode_transfer_answer, encode_vote_answer, encode_vote_request,
 };
 
 const FROM: ReplicaId = ReplicaId(7);
@@ -27,6 +27,7 @@ fn encode(request: &Request) -> Bytes {
         Request::Snapshot(part) => encode_snapshot(part),
         Request::Report => encode_report_request(),
         Request::Confirm(vote) => encode_confirm(vote),
+        Request::Position(vote) => encode_position(vote),
     }
 }
 

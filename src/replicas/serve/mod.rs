@@ -19,6 +19,27 @@ use crate::types::PartitionId;
 use crate::{placement, storage};
 use errors::{halted_error, suspect_error};
 
+/// In which role a replica serves a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// As it is, without asking another node.
+    Stale,
+    /// Linearizable, once a majority has confirmed that it leads.
+    Leader,
+    /// Linearizable, once it has applied as much as its leader. After any error, the caller asks the leader instead.
+    Follower,
+}
+
+/// A request that has been routed to a node expects it to lead.
+impl From<Consistency> for Source {
+    fn from(consistency: Consistency) -> Source {
+        match consistency {
+            Consistency::Stale => Source::Stale,
+            Consistency::Linearizable => Source::Leader,
+        }
+    }
+}
+
 impl Replicas {
     pub(super) fn check_writable<'a>(
         &self,
@@ -71,7 +92,20 @@ impl Replicas {
         look: impl FnOnce(u64) -> T + Send + 'static,
         deadline: Deadline,
     ) -> Result<(KeyspaceView, T)> {
-        let view = replica.group.view(look, deadline).await.filter(|_| replica.group.leads());
+        self.view_as(Source::Leader, partition, replica, look, deadline).await
+    }
+
+    /// Like [`Replicas::leader_view`], in any role.
+    async fn view_as<T: Send + 'static>(
+        &self,
+        source: Source,
+        partition: PartitionId,
+        replica: &Replica,
+        look: impl FnOnce(u64) -> T + Send + 'static,
+        deadline: Deadline,
+    ) -> Result<(KeyspaceView, T)> {
+        let view = replica.group.view(look, deadline).await;
+        let view = view.filter(|_| source != Source::Leader || replica.group.leads());
         view.ok_or_else(|| self.view.no_leader(partition.group()))?
             .map_err(|error| self.read_error(partition, &error.into()))
     }
@@ -110,14 +144,14 @@ impl Replicas {
         Err(Error::new(Reason::ReplicaCorrupted, message))
     }
 
-    /// Returns this node's replica of a partition, and a [`Keyspace`] with its records at the requested consistency level.
+    /// Returns this node's replica of a partition, and a [`Keyspace`] with its records.
     pub(crate) async fn readable_replica(
         &self,
         partition: PartitionId,
-        consistency: Consistency,
+        source: Source,
         deadline: Deadline,
     ) -> Result<(Replica, Keyspace)> {
-        let (replica, keyspace) = self.intact_replica(partition, consistency, deadline).await?;
+        let (replica, keyspace) = self.intact_replica(partition, source, deadline).await?;
         // The check after the read is not enough, because the partition could open in between.
         if !replica.has_lost_range() {
             self.check_open(partition, &replica)?;
@@ -129,37 +163,40 @@ impl Replicas {
     pub(super) async fn intact_replica(
         &self,
         partition: PartitionId,
-        consistency: Consistency,
+        source: Source,
         deadline: Deadline,
     ) -> Result<(Replica, Keyspace)> {
         let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
-        let keyspace = self.keyspace(partition, &replica.group, consistency, deadline).await?;
+        let keyspace = self.keyspace(partition, &replica.group, source, deadline).await?;
         // Check this after obtaining the keyspace. If the partition is not halted at this point, the records in the
         // keyspace are from before any halt.
-        if consistency == Consistency::Linearizable {
+        if source != Source::Stale {
             self.check_intact(partition, &replica)?;
         }
         Ok((replica, keyspace))
     }
 
-    /// Returns a group's records at the requested consistency level, even if the partition is halted.
+    /// Returns a group's records, even if the partition is halted.
     pub(crate) async fn keyspace(
         &self,
         partition: PartitionId,
         group: &Group,
-        consistency: Consistency,
+        source: Source,
         deadline: Deadline,
     ) -> Result<Keyspace> {
-        let keyspace = match consistency {
-            Consistency::Stale => group.stale(),
-            Consistency::Linearizable => group.read(deadline).await,
+        let keyspace = match source {
+            Source::Stale => group.stale(),
+            Source::Leader => group.read(deadline).await,
+            Source::Follower => group.read_as_follower(deadline).await,
         };
         keyspace.map_err(|error| match error {
             ReadError::NotLeader { leader } => self.not_leader(partition.group(), leader),
             ReadError::Damaged(_) => {
                 Error::new(Reason::ReplicaCorrupted, format!("partition {partition}: {error}"))
             }
-            ReadError::NoQuorum | ReadError::Stopped(_) => refused(format!("partition {partition}: {error}")),
+            ReadError::NoQuorum | ReadError::Lagging | ReadError::Stopped(_) => {
+                refused(format!("partition {partition}: {error}"))
+            }
             ReadError::Deadline => Error::new(
                 Reason::DeadlineExceeded,
                 format!("the deadline passed while partition {partition} was confirming its leader"),

@@ -11,8 +11,7 @@ use crate::limits::MESSAGE_BYTES_MAX;
 use crate::placement;
 use crate::raft::Keyspace;
 use crate::replicas::serve::txn::Cleared;
-use crate::replicas::{Replica, Replicas, costs};
-use crate::request::Consistency;
+use crate::replicas::{Replica, Replicas, Source, costs};
 use crate::runtime::injected;
 use crate::types::PartitionId;
 use crate::waits::Wait;
@@ -31,16 +30,16 @@ impl Replicas {
         &self,
         partition: PartitionId,
         keys: &[Bytes],
-        consistency: Consistency,
+        source: Source,
         call: &Call,
     ) -> Result<Vec<Result<Option<kv::Record>>>> {
         let confirming = call.waits.begin(Wait::Replication);
-        let (replica, keyspace) = self.readable_replica(partition, consistency, call.deadline).await?;
+        let (replica, keyspace) = self.readable_replica(partition, source, call.deadline).await?;
         drop(confirming);
         replica.calls.add(keys.len());
 
         let locks = &replica.pending.locks;
-        let is_linearizable = consistency == Consistency::Linearizable;
+        let is_linearizable = source != Source::Stale;
         // The future is boxed, because each get would otherwise need memory for it.
         let await_locks = || {
             Box::pin(async {

@@ -4,8 +4,8 @@ use crate::error::Result;
 use crate::kv;
 use crate::proto::v1::PartitionState;
 use crate::raft::KeyspaceView;
-use crate::replicas::Replicas;
-use crate::request::{Consistency, Deadline};
+use crate::replicas::{Replicas, Source};
+use crate::request::Deadline;
 use crate::types::PartitionId;
 
 impl Replicas {
@@ -16,7 +16,7 @@ impl Replicas {
         generation: u64,
         deadline: Deadline,
     ) -> Result<PartitionState> {
-        let (replica, _) = self.intact_replica(partition, Consistency::Linearizable, deadline).await?;
+        let (replica, _) = self.intact_replica(partition, Source::Leader, deadline).await?;
         let (view, index) = self.leader_view(partition, &replica, |index| index, deadline).await?;
         let state = self.state_in(partition, view, index).await?;
         if !replica.group.leads() || !replica.is_intact() {

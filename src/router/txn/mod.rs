@@ -1,7 +1,7 @@
 //! Runs a transaction on the leader of its home: the partition of its highest hash. `crates/state/src/kv/txn/mod.rs` explains the protocol.
 //!
 //! This file routes transactions. With several tags, the [`coordinator`] takes over, and the [`resolver`] ends what
-//! it has begun. A transaction that only reads uses [`passes`] instead, as snapshots and cuts do.
+//! it has begun. A transaction that only reads uses [`passes`] instead, as snapshots and cuts do. A follower can run it, too.
 
 mod coordinator;
 mod passes;
@@ -22,6 +22,7 @@ pub(crate) use resolver::Resolver;
 use super::leaders::Leaders;
 use super::metadata::MetadataGroup;
 use super::metrics::Metrics;
+use super::retry::Rule;
 use crate::budget::Call;
 use crate::error::{Error, Reason, Refusal, Result, refused};
 use crate::kv::txn::snapshot::{Content, Reading, Scope};
@@ -33,6 +34,7 @@ use crate::proto::v1::TxnResponse;
 use crate::replicas::serve::errors::LEADER;
 use crate::replicas::{Commit, Replicas};
 use crate::request::{Attempt, Routed};
+use crate::transport::Kind;
 use crate::types::PartitionId;
 use crate::view::ClusterView;
 
@@ -55,11 +57,30 @@ impl Transactions {
         let txn = Arc::new(txn);
         let request = |home| peer::Txn { home, txn: txn.clone(), attempt };
         let routed = match self.metadata.enter_at_version(kv::needed_version_of(&txn), call).await {
-            Ok(_running) => self.leaders.call_by_key(self, &txn.key(), request, call).await,
+            Ok(_running) => match self.read_as_follower(&txn, call).await {
+                Some(routed) => routed,
+                None => self.leaders.call_by_key(self, &txn.key(), request, call).await,
+            },
             Err(error) => Err(error).into(),
         };
         self.metrics.count_txn(&routed.result);
         routed
+    }
+
+    /// Runs a transaction that only reads, if this node follows the leader of its home.
+    async fn read_as_follower(&self, txn: &Arc<Txn>, call: &Call) -> Option<Routed<TxnResponse>> {
+        let key = txn.is_read_only().then(|| txn.key())?;
+        let (_, home) = self.view.locate(&key).ok()?;
+        let read = || async {
+            if txn.tags().len() == 1 {
+                return self.replicas.participant(home, call)?.following().read(txn.clone()).await.map(Ok);
+            }
+            // Each step goes to its leader if it has to, so that of the home could do no better.
+            Ok(self.leaders.repeat(Rule::Key(Kind::Read), call, || self.read(txn, call)).await)
+        };
+        let routed = self.leaders.routed(&key, self.leaders.try_as_follower(home, call, read).await?);
+        self.metrics.count_attempt(true);
+        Some(routed.and_then(|result| result))
     }
 
     pub(super) async fn txn_here(
@@ -72,7 +93,9 @@ impl Transactions {
         let tags = txn.tags();
         // The futures are boxed, because each transaction would otherwise need memory for them.
         if tags.len() > 1 && txn.is_read_only() {
-            return Box::pin(self.read(home, &txn, call)).await;
+            // The caller takes this node for the leader of the home if it succeeds.
+            self.replicas.led_replica(home)?;
+            return Box::pin(self.read(&txn, call)).await;
         }
         if tags.len() > 1 {
             return Box::pin(self.coordinate(home, &txn, attempt, call)).await;
@@ -86,9 +109,7 @@ impl Transactions {
     }
 
     /// Runs a transaction with several tags and without writes.
-    async fn read(&self, home: PartitionId, txn: &Txn, call: &Call) -> Result<TxnResponse> {
-        // The caller takes this node for the leader of the home if it succeeds.
-        self.replicas.led_replica(home)?;
+    async fn read(&self, txn: &Txn, call: &Call) -> Result<TxnResponse> {
         let cluster = self.view.require_cluster()?;
         let generations = cluster.state.generations();
         let slices = kv::txn::divide(txn, |hash| cluster.routing.partition_of(hash));

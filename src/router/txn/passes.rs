@@ -70,6 +70,8 @@ struct Reader<'a> {
     ended: Vec<Vec<u64>>,
     /// How long the last second round has taken.
     round: Duration,
+    /// Whether this node's own replicas serve the pass, even if they don't lead. Pins and holds belong to the leaders.
+    is_local: bool,
 }
 
 impl Transactions {
@@ -98,13 +100,22 @@ impl Transactions {
         call: &Call,
     ) -> Result<Passed<Opened>> {
         let ended = vec![Vec::new(); parts.len()];
-        let mut reader =
-            Reader { transactions: self, parts, ends_at_failure, call, ended, round: Duration::ZERO };
+        let is_local = parts.iter().all(|part| matches!(part.reading, Reading::Slice(_)));
+        let mut reader = Reader {
+            transactions: self,
+            parts,
+            ends_at_failure,
+            call,
+            ended,
+            round: Duration::ZERO,
+            is_local,
+        };
         for _ in 0..FREE_PASSES {
             if let Some(passed) = reader.pass(None).await? {
                 return Ok(passed);
             }
         }
+        reader.is_local = false;
         // All partitions and homes have just responded. Otherwise, a hold would delay writes for nothing.
         let is_everything = parts.iter().all(|part| part.scope.is_everything());
         let mut tried = None;
@@ -184,8 +195,12 @@ impl Reader<'_> {
             || self.ends_at_failure && hold.is_none() && opened.iter().any(has_failed)
     }
 
-    async fn step<S: TypedStep>(&self, partition: PartitionId, step: S) -> Result<S::Answer> {
-        let answer = self.transactions.step(partition, step, self.call).await;
+    /// Runs an Open or a Validate.
+    async fn read_step<S: TypedStep + Clone>(&self, partition: PartitionId, step: S) -> Result<S::Answer> {
+        let answer = match self.is_local {
+            true => self.transactions.read_step(partition, step, self.call).await,
+            false => self.transactions.step(partition, step, self.call).await,
+        };
         answer.map_err(|error| without_effect(partition, error))
     }
 
@@ -194,7 +209,7 @@ impl Reader<'_> {
         let Part { partition, generation, scope, reading } = self.parts[at].clone();
         let hold = hold.map(Holding::remaining);
         let open = Open { scope, generation, reading, confirms, hold, ended: self.ended[at].clone() };
-        let opened = self.step(partition, step::Open(Box::new(open))).await?;
+        let opened = self.read_step(partition, step::Open(Box::new(open))).await?;
         memory.reserve(opened.bytes()).map(|()| opened)
     }
 
@@ -218,7 +233,10 @@ impl Reader<'_> {
     async fn validate_from(&self, first: usize, opened: &[Opened]) -> Result<bool> {
         let validate = |at: usize| {
             let Part { partition, scope, .. } = &self.parts[at];
-            self.step(*partition, step::Validate(Validity { scope: scope.clone(), seen: opened[at].seen }))
+            self.read_step(
+                *partition,
+                step::Validate(Validity { scope: scope.clone(), seen: opened[at].seen }),
+            )
         };
         Ok(!try_join_all((first..opened.len()).map(validate)).await?.contains(&false))
     }
@@ -230,7 +248,8 @@ impl Reader<'_> {
             by_home.entry(*home).or_default().push(*attempt);
         }
         let poll = |(home, attempts)| async move {
-            self.step(home, step::Poll(attempts)).await.map(|running| (home, running))
+            let running = self.transactions.step(home, step::Poll(attempts), self.call).await;
+            running.map(|running| (home, running)).map_err(|error| without_effect(home, error))
         };
         let running = BTreeMap::from_iter(try_join_all(by_home.into_iter().map(poll)).await?);
         let has_ended = |writer: &&Writer| !running[&writer.home].contains(&writer.attempt);

@@ -12,7 +12,7 @@ use crate::peer;
 use crate::peer::reply::expected;
 use crate::types::PartitionId;
 
-pub(super) trait TypedStep {
+pub(super) trait TypedStep: Sync {
     type Answer;
 
     fn into_step(self) -> Step;
@@ -24,6 +24,7 @@ pub(super) trait TypedStep {
 macro_rules! steps {
     ($($(#[$doc:meta])* $name:ident($input:ty) -> $answer:ty { $($arms:tt)* })*) => {$(
         $(#[$doc])*
+        #[derive(Clone)]
         pub(super) struct $name(pub $input);
 
         impl TypedStep for $name {
@@ -66,5 +67,22 @@ impl Transactions {
         // The future is boxed, because each transaction would otherwise need memory for it.
         let delivery = Box::pin(self.leaders.call(&*self.replicas, request, call)).await;
         expected(S::answer(delivery.result?))
+    }
+
+    /// Runs a step that only reads, on this node's replica of the partition if possible.
+    pub(super) async fn read_step<S: TypedStep + Clone>(
+        &self,
+        partition: PartitionId,
+        step: S,
+        call: &Call,
+    ) -> Result<S::Answer> {
+        let read = || async {
+            let call = &call.collecting();
+            self.replicas.participant(partition, call)?.following().step(step.clone().into_step()).await
+        };
+        match self.leaders.try_as_follower(partition, call, read).await {
+            Some(delivery) => expected(S::answer(delivery.result?)),
+            None => self.step(partition, step, call).await,
+        }
     }
 }

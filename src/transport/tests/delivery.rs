@@ -78,10 +78,10 @@ async fn a_refusal_reaches_its_caller_and_keeps_the_connection() {
 #[tokio::test]
 async fn a_message_that_the_protocol_of_the_peer_lacks_is_not_sent() {
     let (one, two) = pair(Options::default()).await;
-    let (report, next_kind) = (Bytes::from_static(&[1, 9, 0, 0, 0, 0, 0, 0]), Bytes::from_static(&[1, 10]));
+    let (report, next_kind) = (Bytes::from_static(&[1, 9, 0, 0, 0, 0, 0, 0]), Bytes::from_static(&[1, 11]));
     within_deadline(one.send(2, Class::Control, report)).await.unwrap();
     let why = unreachable_reason(one.send(2, Class::Control, next_kind).await);
-    assert!(why.contains("newer protocol than version 2"), "{why}");
+    assert!(why.contains("newer protocol than version 3"), "{why}");
     assert_eq!(two.inbox.numbers(Class::Control).len(), 1);
 }
 

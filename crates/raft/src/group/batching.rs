@@ -1,5 +1,4 @@
-//! Batches concurrent requests: proposals are passed to the consensus core in one message, and reads share one
-//! leadership confirmation.
+//! Batches concurrent proposals, which are passed to the consensus core in one message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,18 +11,16 @@ use openraft::error::ClientWriteError;
 use openraft::metrics::RaftMetrics;
 use openraft::raft::WriteOption;
 use openraft::{Raft, ServerState};
-use parking_lot::Mutex;
 use rushkv_base::runtime;
 use rushkv_base::types::ReplicaId;
 use rushkv_base::waits::{Wait, Waiting, Waits};
-use tokio::sync::{RwLock, SetOnce, mpsc};
+use tokio::sync::{RwLock, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::read_index::{Claim, Confirmer, Verdict};
+use super::reads::leader_claim;
 use super::{ProposeError, ReadError};
 use crate::clock::Stamper;
 use crate::log::storage::LogStore;
-use crate::network::carrier::Carrier;
 use crate::requests::{Caller, Request, RequestId, Requests};
 use crate::state::state_machine::{CurrentKeyspace, StateMachine};
 use crate::types::{Command, TypeConfig};
@@ -31,10 +28,6 @@ use crate::{Admission, Demand, Gate, Metrics, Needs, Overlay, Procedure, Queued}
 
 /// Maximum number of proposals that are taken from the queue together, and of a user's postponed procedures.
 const PROPOSALS_PER_MESSAGE: usize = 512;
-
-/// How long reads wait for a new leader to apply the first entry of its term. This is longer than a batch takes to
-/// apply, but shorter than the deadline of a call, because all queued reads have to wait.
-const FIRST_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A queued command.
 pub(super) struct Proposal {
@@ -47,12 +40,6 @@ pub(super) struct Proposal {
     /// Set from one check of the gate to the next, while that makes the proposal wait.
     pub lock_wait: Option<Waiting<Arc<Waits>>>,
 }
-
-/// The result of a leadership confirmation.
-type Round = Arc<SetOnce<Result<(), ReadError>>>;
-
-/// The confirmation that has not started yet. All reads wait for this one value, so there is no queue that a user could fill.
-pub(super) type NextRound = Arc<Mutex<Round>>;
 
 /// A lock that lets a leadership transfer wait for in-flight proposals. Proposals hold the read lock from the time they
 /// are passed to the consensus core until they are answered. A transfer takes the write lock, so new proposals stay in
@@ -328,66 +315,4 @@ fn propose_error(error: ClientWriteError<TypeConfig>, this: ReplicaId) -> Propos
         ClientWriteError::LogEntryDiscarded(_) => ProposeError::Unknown("the leader has changed".into()),
         other => ProposeError::Unknown(other.to_string()),
     }
-}
-
-/// Confirms this replica's leadership for waiting reads. All that arrive during one confirmation share the next.
-pub(crate) async fn read_all(
-    raft: Raft<TypeConfig, StateMachine>,
-    next_round: NextRound,
-    mut wakeups: mpsc::Receiver<()>,
-    log: LogStore,
-    carrier: Arc<dyn Carrier>,
-    metrics: Metrics,
-) {
-    let mut confirmer = Confirmer::new(log.log().key(), carrier);
-    while wakeups.recv().await.is_some() {
-        // Take the round before the claim. A read must not use a confirmation that started before it.
-        let round = std::mem::take(&mut *next_round.lock());
-        let readers = Arc::strong_count(&round) - 1;
-        if readers == 0 {
-            continue;
-        }
-        metrics.readers_per_round.observe(readers as f64);
-        let result = match leader_claim(&raft, &log).await {
-            Ok(claim) => match confirmer.confirm(&claim).await {
-                Verdict::Confirmed => Ok(()),
-                Verdict::Superseded => Err(ReadError::NotLeader { leader: None }),
-                Verdict::Unknown => Err(ReadError::NoQuorum),
-            },
-            Err(error) => Err(error),
-        };
-        if result == Err(ReadError::NoQuorum) {
-            metrics.read_rounds_unconfirmed.inc();
-        }
-        // This can't fail, because each round is taken only once.
-        let _ = round.set(result);
-    }
-}
-
-/// Returns this replica's claim to be the leader, or an error if the replica is not the leader. If the leader is new,
-/// waits until it has applied an entry of its term.
-async fn leader_claim(raft: &Raft<TypeConfig, StateMachine>, log: &LogStore) -> Result<Claim, ReadError> {
-    let this = log.log().key().replica;
-    let mut metrics = raft.metrics();
-    let claim = async {
-        loop {
-            {
-                let now = metrics.borrow_watched();
-                if let Some(claim) = Claim::of(&now, log) {
-                    return Ok(claim);
-                }
-                if let Err(fatal) = &now.running_state {
-                    return Err(ReadError::Stopped(fatal.to_string()));
-                }
-                if now.state != ServerState::Leader {
-                    let leader = now.current_leader.map(ReplicaId).filter(|leader| *leader != this);
-                    return Err(ReadError::NotLeader { leader });
-                }
-            }
-            if metrics.changed().await.is_err() {
-                return Err(ReadError::Stopped("closed".into()));
-            }
-        }
-    };
-    timeout(FIRST_APPLY_TIMEOUT, claim).await.unwrap_or(Err(ReadError::NoQuorum))
 }

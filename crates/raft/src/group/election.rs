@@ -7,7 +7,7 @@ use rushkv_base::types::LogKey;
 
 use super::status::{Changes, Role};
 
-/// Returns the configuration for openraft. It implements invariants 1, 7 and 16.
+/// Returns the configuration for openraft. It implements invariants 1, 7, 16 and 20.
 pub(super) fn config(key: LogKey) -> openraft::Config {
     let paced = |ms| runtime::paced(Duration::from_millis(ms)).as_millis() as u64;
     openraft::Config {
@@ -19,6 +19,8 @@ pub(super) fn config(key: LogKey) -> openraft::Config {
         enable_pre_vote: Some(true),
         // Otherwise, a leader that restarts would start an election without a pre-vote, and depose its successor.
         enable_leader_restore: Some(false),
+        // Followers apply only what their leader has applied, so that they can serve reads (`follower_reads.rs`).
+        enable_relaxed_read: Some(true),
         // If a follower's disk has lost the end of its log, let the leader send those entries again.
         // `network/client.rs` then logs an error.
         allow_log_reversion: Some(true),

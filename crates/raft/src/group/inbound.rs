@@ -12,8 +12,8 @@ use crate::Group;
 use crate::doubt::survey;
 use crate::network::carrier::{Class, Route};
 use crate::network::message::{
-    Request, SnapshotRequest, encode_append_answer, encode_confirm_answer, encode_report,
-    encode_snapshot_answer, encode_transfer_answer, encode_vote_answer,
+    Request, SnapshotRequest, encode_append_answer, encode_confirm_answer, encode_position_answer,
+    encode_report, encode_snapshot_answer, encode_transfer_answer, encode_vote_answer,
 };
 use crate::network::snapshot_receive::Part;
 use crate::types::log_id;
@@ -55,7 +55,7 @@ impl Group {
             Request::Append(append) => &append.vote,
             Request::TransferLeader(transfer) => transfer.from_leader(),
             Request::Confirm(vote) | Request::Snapshot(SnapshotRequest::Begin { vote, .. }) => vote,
-            Request::Snapshot(_) | Request::Report => return Ok(()),
+            Request::Snapshot(_) | Request::Report | Request::Position(_) => return Ok(()),
         };
         // Once this replica has the floor's term, the core rejects a deposed leader, which then steps down.
         let own_term = || self.log_store.vote().map_or(0, |own| own.leader_id.term);
@@ -156,6 +156,10 @@ impl Group {
                     (verdict, _) => verdict,
                 };
                 Ok(Box::pin(std::future::ready(Ok(encode_confirm_answer(verdict)))))
+            }
+            Request::Position(vote) => {
+                let position = self.position(route.from, vote);
+                Ok(enqueue(reserve(&self.controls, 1)?, position.map(|it| Ok(encode_position_answer(it)))))
             }
             Request::Snapshot(request) => {
                 let (answer, answered) = oneshot::channel();

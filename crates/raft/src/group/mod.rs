@@ -1,4 +1,4 @@
-//! Runs one replica of a Raft group: handles its proposals and reads, and starts and stops the replica.
+//! Runs one replica of a Raft group: handles its proposals, and starts and stops the replica.
 //!
 //! Concurrent proposals are passed to the consensus core in one message, and concurrent reads share one leadership
 //! confirmation. Queues are bounded. If a queue is full, a new request is rejected before it has any effect.
@@ -9,9 +9,12 @@ mod contradiction;
 pub(super) mod creation;
 pub(super) mod destroy;
 mod election;
+mod follower_reads;
 pub(super) mod inbound;
 pub(super) mod membership;
 pub(super) mod read_index;
+mod reads;
+mod rounds;
 pub(super) mod startup;
 pub(super) mod status;
 pub(super) mod suspect;
@@ -50,13 +53,16 @@ use crate::network::client::Peers;
 use crate::network::snapshot_send::{Outgoing, Transfer};
 use crate::state::keyspace::Keyspace;
 use crate::state::machine::{AnyMachine, Machine};
+use crate::state::progress::Progress;
 use crate::state::replica_store::{CommitRecord, Store};
 use crate::state::state_machine::{CurrentKeyspace, Damage, Failure, MachineLifetime, StateMachine};
-use batching::{NextRound, Proposal, ProposalGate, Proposer, read_all};
-use condition::{Condition, Log, Objection, Records, Service, Vote};
+use batching::{Proposal, ProposalGate, Proposer};
+use condition::{Condition, Log, Records, Vote};
 use election::{config, count_elections};
+use follower_reads::Following;
 use inbound::{APPEND_BYTES_MAX, CONTROLS_MAX};
-use read_index::Claim;
+pub use reads::ReadError;
+use rounds::Rounds;
 use startup::OpenedReplica;
 use status::{Election, LastContact, Role};
 use suspect::Suspicion;
@@ -91,21 +97,6 @@ pub enum ProposeError {
     Unknown(String),
 }
 
-/// Why a read failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ReadError {
-    #[error("{}", describe_leader(.leader))]
-    NotLeader { leader: Option<ReplicaId> },
-    #[error("this replica is quarantined: {0}")]
-    Damaged(String),
-    #[error("no majority has confirmed that this replica is the leader")]
-    NoQuorum,
-    #[error("the deadline passed")]
-    Deadline,
-    #[error("the group has stopped: {0}")]
-    Stopped(String),
-}
-
 fn describe_leader(leader: &Option<ReplicaId>) -> String {
     match leader {
         Some(leader) => format!("this replica is not the leader; {leader} is"),
@@ -129,9 +120,9 @@ pub struct Group {
     pub(super) proposal_gate: ProposalGate,
     /// Limits the total size of unanswered proposals.
     proposal_bytes: Arc<FairLimit>,
-    next_round: NextRound,
-    /// Wakes the task that confirms reads.
-    reads: mpsc::Sender<()>,
+    progress: Progress,
+    confirmations: Rounds<()>,
+    following: Arc<Following>,
     /// Limits the total size of incoming appends that are waiting for the consensus core.
     pub(super) appends: Arc<Semaphore>,
     /// Limits the number of other incoming messages that are waiting for the consensus core.
@@ -228,7 +219,7 @@ impl Group {
         let suspicion = Suspicion::restore(keyspace.get().id(), suspicion);
         let (damage, failure) = (state_machine.damage(), state_machine.failure());
         let (machine_lifetime, committed) = (state_machine.lifetime(), state_machine.commit_record());
-        let requests = state_machine.requests();
+        let (requests, progress) = (state_machine.requests(), state_machine.progress());
         let doubts = store.doubts().clone();
         let config = config(key).validate().map_err(|error| open_error(error.to_string()))?;
         let outgoing = Outgoing::default();
@@ -252,16 +243,15 @@ impl Group {
             metrics: metrics.clone(),
         };
         runtime::spawn(proposer.run(queue));
-        let next_round = NextRound::default();
-        let (reads, wakeups) = mpsc::channel(1);
-        runtime::spawn(read_all(
+        let (confirmations, rounds) = Rounds::new(metrics.readers_per_round.clone());
+        runtime::spawn(reads::confirm_all(
             raft.clone(),
-            next_round.clone(),
-            wakeups,
+            rounds,
             log_store.clone(),
             carrier.clone(),
             metrics.clone(),
         ));
+        let following = Following::start(log_store.clone(), carrier.clone(), metrics);
         let last_contact = LastContact::default();
         let (surveys, handles) = mpsc::channel(1);
         let surveyor = Surveyor {
@@ -295,8 +285,9 @@ impl Group {
             requests,
             proposal_gate,
             proposal_bytes: FairLimit::new(GROUP_PENDING_BYTES_MAX),
-            next_round,
-            reads,
+            progress,
+            confirmations,
+            following,
             appends: Arc::new(Semaphore::new(APPEND_BYTES_MAX)),
             controls: Arc::new(Semaphore::new(CONTROLS_MAX)),
             snapshots,
@@ -431,51 +422,6 @@ impl Group {
         // Every unanswered proposal holds a part of the limit.
         while !self.proposal_bytes.is_unused() && Instant::now() < deadline {
             sleep(ANSWERED_CHECK_INTERVAL).await;
-        }
-    }
-
-    /// Starts a linearizable read. The returned keyspace contains every write that was acknowledged before this call.
-    pub async fn read(&self, deadline: Instant) -> Result<Keyspace, ReadError> {
-        if !self.may_lead() {
-            let stopped = self.condition().stop_reason().map(|why| ReadError::Damaged(why.to_string()));
-            return Err(stopped.unwrap_or(ReadError::NotLeader { leader: None }));
-        }
-        if self.leads_alone() {
-            return Ok(self.keyspace.get());
-        }
-        let round = self.next_round.lock().clone();
-        // If the channel is full, the task is about to take a round anyway.
-        if let Err(mpsc::error::TrySendError::Closed(())) = self.reads.try_send(()) {
-            return Err(ReadError::Stopped("closed".into()));
-        }
-        timeout_at(deadline, round.wait()).await.map_err(|_| ReadError::Deadline)?.clone()?;
-        Ok(self.keyspace.get())
-    }
-
-    /// Returns whether this replica is the leader and the only voter. In that case, no other replica has to confirm a
-    /// read.
-    fn leads_alone(&self) -> bool {
-        let claim = Claim::of(&self.raft.metrics().borrow_watched(), &self.log_store);
-        claim.is_some_and(|claim| claim.is_alone(self.key.replica))
-    }
-
-    /// Returns whether this replica is the leader as far as it knows, without asking others. If so, each later linearizable
-    /// read sees what it has applied. That is not true of a follower, which can apply an entry before its leader.
-    pub fn leads(&self) -> bool {
-        self.leading_term().is_some()
-    }
-
-    /// Returns the term in which this replica [leads](Group::leads).
-    pub fn leading_term(&self) -> Option<u64> {
-        Claim::of(&self.raft.metrics().borrow_watched(), &self.log_store)
-            .map(|claim| claim.vote.leader_id.term)
-    }
-
-    /// Returns this replica's records without contacting other replicas. The records may be stale.
-    pub fn stale(&self) -> Result<Keyspace, ReadError> {
-        match self.condition().may_serve(Service::Stale) {
-            Err(Objection::Stopped(why)) => Err(ReadError::Damaged(why.to_string())),
-            _ => Ok(self.keyspace.get()),
         }
     }
 

@@ -50,7 +50,7 @@ use crate::types::{TypeConfig, Vote};
 /// Timeout for a round of confirmations. It is about as long as an election timeout (`group/election.rs`). Voters
 /// respond without waiting for their disk or their consensus core. So if a majority takes longer than this, it is down,
 /// or the network is too slow for the group's election timeouts as well.
-const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for a request to one peer. The peer is not asked again until it has responded or the request has timed out,
 /// so an unresponsive peer receives only one request per interval. The timeout is shorter than the time after which the
@@ -118,7 +118,7 @@ impl Claim {
         self.voters.iter().flatten().copied().filter(|id| *id != this.0).collect()
     }
 
-    fn is_confirmed_by(&self, replicas: &BTreeSet<u64>) -> bool {
+    pub fn is_confirmed_by(&self, replicas: &BTreeSet<u64>) -> bool {
         !self.voters.is_empty()
             && self.voters.iter().all(|set| set.intersection(replicas).count() > set.len() / 2)
     }

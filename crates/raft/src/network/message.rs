@@ -11,9 +11,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 
 pub(crate) use answer::{
-    decode_append_answer, decode_confirm_answer, decode_report, decode_snapshot_answer,
-    decode_transfer_answer, decode_vote_answer, encode_append_answer, encode_confirm_answer, encode_report,
-    encode_snapshot_answer, encode_transfer_answer, encode_vote_answer,
+    decode_append_answer, decode_confirm_answer, decode_position_answer, decode_report,
+    decode_snapshot_answer, decode_transfer_answer, decode_vote_answer, encode_append_answer,
+    encode_confirm_answer, encode_position_answer, encode_report, encode_snapshot_answer,
+    encode_transfer_answer, encode_vote_answer,
 };
 
 use rushkv_base::codec::{Malformed, Reader, Writer as _};
@@ -39,12 +40,14 @@ const SNAPSHOT_RECORDS: u8 = 6;
 const SNAPSHOT_END: u8 = 7;
 const CONFIRM: u8 = 8;
 const REPORT: u8 = 9;
+const POSITION: u8 = 10;
 
 /// Returns the lowest version of the protocol between nodes that has this encoded request. A carrier sends it only to a node
 /// that speaks that version.
 pub fn needed_protocol(request: &[u8]) -> u32 {
     match request {
-        [VERSION, kind, ..] if *kind > REPORT => 3,
+        [VERSION, kind, ..] if *kind > POSITION => 4,
+        [VERSION, POSITION, ..] => 3,
         _ => 2,
     }
 }
@@ -63,6 +66,8 @@ pub(crate) enum Request {
     Confirm(Vote),
     /// Asks for the state of the receiver, on behalf of a doubtful replica.
     Report,
+    /// Asks the leader with this vote what it has applied, and confirms that the sender has granted no newer vote.
+    Position(Vote),
 }
 
 /// A message that transfers a part of a snapshot. The sender chooses a `session` number, which identifies the transfer.
@@ -197,6 +202,12 @@ pub(crate) fn encode_confirm(vote: &Vote) -> Bytes {
     out.freeze()
 }
 
+pub(crate) fn encode_position(leader: &Vote) -> Bytes {
+    let mut out = start(POSITION, VOTE_BYTES);
+    put_vote(&mut out, leader);
+    out.freeze()
+}
+
 /// Encodes the request for a report. It changes nothing on its receiver.
 pub fn encode_report_request() -> Bytes {
     start(REPORT, 0).freeze()
@@ -225,6 +236,7 @@ impl Request {
             }
             CONFIRM => Request::Confirm(take_leaders_vote(&mut input)?),
             REPORT => Request::Report,
+            POSITION => Request::Position(take_leaders_vote(&mut input)?),
             other => return Err(input.error(format!("unknown kind {other}"))),
         };
         let sender_vote = match &request {
@@ -232,7 +244,7 @@ impl Request {
             Request::Vote(vote) | Request::PreVote(vote) => Some(vote.vote),
             Request::TransferLeader(transfer) => Some(*transfer.from_leader()),
             Request::Snapshot(SnapshotRequest::Begin { vote, .. }) | Request::Confirm(vote) => Some(*vote),
-            Request::Snapshot(_) | Request::Report => None,
+            Request::Snapshot(_) | Request::Report | Request::Position(_) => None,
         };
         match sender_vote {
             Some(vote) if vote.leader_id.voted_for != from.0 => {

@@ -4,6 +4,7 @@ pub(super) mod engine_rebuild;
 pub(super) mod gc;
 pub(super) mod keyspace;
 pub(super) mod machine;
+pub(super) mod progress;
 pub(super) mod readers;
 pub(super) mod replica_store;
 pub(super) mod salvage;

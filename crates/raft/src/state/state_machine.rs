@@ -24,6 +24,7 @@ use tokio::sync::watch;
 
 use super::keyspace::{Keyspace, KeyspaceView};
 use super::machine::{AnyMachine, ApplyBatch, Machine, StateError};
+use super::progress::Progress;
 use super::replica_store::{CommitRecord, Store, StoreError, StoredReplica};
 use super::snapshot::{Pinned, RaftSnapshot, Received, SnapshotBuilder, SnapshotData};
 use crate::Metrics;
@@ -138,6 +139,7 @@ pub(crate) struct StateMachine {
     log: LogStore,
     committed: CommitRecord,
     applied: Option<LogId>,
+    progress: Progress,
     /// The last entry of the snapshot that the keyspace was created from, if there was one.
     base_snapshot: Option<LogId>,
     /// Index of the newest entry that was known to be committed at startup.
@@ -218,6 +220,7 @@ impl StateMachine {
             log,
             committed,
             applied,
+            progress: Progress::new(applied),
             base_snapshot,
             known_committed,
             contiguous: false,
@@ -241,6 +244,10 @@ impl StateMachine {
 
     pub(crate) fn failure(&self) -> Failure {
         self.failure.clone()
+    }
+
+    pub(crate) fn progress(&self) -> Progress {
+        self.progress.clone()
     }
 
     pub(crate) fn requests(&self) -> Arc<Requests> {
@@ -380,11 +387,13 @@ impl StateMachine {
 
     /// Applies entries, usually as one engine batch. Returns the reply to each entry.
     fn apply_entries(&mut self, entries: &[Entry]) -> Result<Vec<Reply>, StateError> {
+        self.progress.begin(entries.last().map_or(0, |last| last.log_id.index));
         let mut replies = self.apply_batch(entries)?;
         while replies.len() < entries.len() {
             let more = self.apply_batch(&entries[replies.len()..])?;
             replies.extend(more);
         }
+        self.progress.end(self.applied);
         Ok(replies)
     }
 
@@ -546,6 +555,7 @@ impl StateMachine {
         self.current.replace(keyspace.clone());
         self.keyspace = keyspace;
         self.resume();
+        self.progress.end(applied);
         tracing::info!(key = %self.key, applied = ?applied, "snapshot installed");
         Ok(())
     }

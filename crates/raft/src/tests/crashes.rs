@@ -103,6 +103,33 @@ async fn a_leader_killed_between_submit_and_fsync_on_sled() {
     leader_killed_between_submit_and_fsync(Kind::Sled).await;
 }
 
+/// Checks invariant 20. The followers alone commit the entry, but the leader can't apply it before its own fsync.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_follower_applies_an_entry_before_its_leader() {
+    let (cluster, disks) = stalling(Kind::Memory).await;
+    cluster.write("before ").await;
+    cluster.converge("before ").await;
+    let leader = cluster.group(cluster.leader().await).clone();
+    let before = leader.status();
+    disks.stall(leader.key().replica.0, true);
+    let submitted = tokio::spawn({
+        let leader = leader.clone();
+        async move { leader.propose("after ".into(), soon()).await }
+    });
+    // On a very busy machine, there can be an election instead.
+    let is_deposed = |c: &Cluster| c.statuses().iter().any(|(_, status)| status.term > before.term);
+    cluster
+        .wait("the entry is committed", |c| leader.status().committed > before.committed || is_deposed(c))
+        .await;
+    sleep(Duration::from_millis(200)).await;
+    let applied = Vec::from_iter(cluster.statuses().into_iter().map(|(_, status)| status.applied));
+    assert!(applied.iter().all(|id| *id <= before.committed) || is_deposed(&cluster), "{applied:?}");
+    disks.stall(leader.key().replica.0, false);
+    if submitted.await.unwrap().is_ok() {
+        cluster.converge("before after ").await;
+    }
+}
+
 async fn follower_killed_with_an_unfsynced_tail(kind: Kind) {
     let (mut cluster, disks) = stalling(kind).await;
     cluster.write("acknowledged ").await;

@@ -3,6 +3,7 @@
 pub(super) mod cluster;
 pub(super) mod contradictions;
 mod crashes;
+mod follower_reads;
 pub(super) mod membership;
 pub(super) mod replication;
 mod slow_views;

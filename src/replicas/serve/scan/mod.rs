@@ -130,7 +130,7 @@ impl Source {
         query: &ScanQuery,
         call: &Call,
     ) -> Result<Source> {
-        let confirmed = replicas.readable_replica(partition, query.consistency, call.deadline);
+        let confirmed = replicas.readable_replica(partition, query.consistency.into(), call.deadline);
         let (replica, keyspace) = call.waits.during(Wait::Replication, confirmed).await?;
         replicas.check_complete(partition, &replica)?;
         let range = replica.totals.assignment().filter(|range| range.generation == generation);

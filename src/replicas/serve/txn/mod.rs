@@ -1,4 +1,4 @@
-//! Makes one attempt at a transaction, or at one of its steps, in a partition that this node leads.
+//! Makes one attempt at a transaction, or at one of its steps, in a partition that this node leads. A follower can serve those that only read.
 //!
 //! All other writes to the partition wait while the leader evaluates a transaction, and nobody knows before how much it will
 //! read. So it first runs with a small read limit. If that is not enough, it has no effect, and runs again once the
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::budget::Call;
 use crate::budget::work::Kind;
-use crate::replicas::{Replica, Replicas};
+use crate::replicas::{Replica, Replicas, Source};
 
 use crate::error::{Error, Reason, Result};
 use crate::kv::txn::steps::{self, Answer, Conclusion, Context, Decide, Others, Planned, Prepare, Step};
@@ -78,6 +78,8 @@ pub(crate) struct Participant<'a> {
     partition: PartitionId,
     replica: Replica,
     call: &'a Call,
+    /// The role in which it serves linearizable reads. All else needs the leader.
+    source: Source,
 }
 
 impl Replicas {
@@ -89,14 +91,19 @@ impl Replicas {
         call: &'a Call,
     ) -> Result<Participant<'a>> {
         let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
-        Ok(Participant { replicas: self, partition, replica, call })
+        Ok(Participant { replicas: self, partition, replica, call, source: Source::Leader })
     }
 }
 
 impl Participant<'_> {
+    /// Lets a replica that does not lead serve the steps that only read. An Open must have a slice, and no hold.
+    pub(crate) fn following(self) -> Self {
+        Participant { source: Source::Follower, ..self }
+    }
+
     /// Runs a transaction, or completes one whose other slices are prepared. Even one without writes gets an entry.
     pub(crate) async fn commit(&self, commit: Commit) -> Result<Conclusion> {
-        let Participant { replicas, partition, ref replica, call } = *self;
+        let Participant { replicas, partition, ref replica, call, .. } = *self;
         let Commit { request, attempt, txn, tags, others, until } = commit;
         replicas.check_writable(partition, replica, txn.writes())?;
         let decide = &Arc::new(Decide { txn, tags, checksum: raft::checksum(&request), others });
@@ -126,7 +133,7 @@ impl Participant<'_> {
     /// Returns the result of an earlier attempt at a request, or the error that keeps it from running. This only saves the work
     /// of locking other partitions: the commit checks the same.
     pub(crate) async fn recall(&self, request: &Bytes, attempt: Attempt) -> Result<Option<TxnResponse>> {
-        let Participant { replicas, partition, ref replica, call } = *self;
+        let Participant { replicas, partition, ref replica, call, .. } = *self;
         let known = replica.totals.index_at(attempt.known_revision);
         if replica.group.recall(Request { id: attempt.id, known }, request, 0) == Recalled::NeverApplied {
             return Ok(None);
@@ -179,7 +186,7 @@ impl Participant<'_> {
 
     /// Deletes decisions whose intents are all finished.
     pub(crate) async fn forget(&self, attempts: Vec<AttemptId>) -> Result<()> {
-        let Participant { replicas, partition, ref replica, call } = *self;
+        let Participant { replicas, partition, ref replica, call, .. } = *self;
         replicas.check_intact(partition, replica)?;
         let command = kv::encode_command(&kv::Command::Forget(attempts));
         let answer =
@@ -191,7 +198,7 @@ impl Participant<'_> {
     }
 
     async fn prepare(&self, prepare: Arc<Prepare>) -> Result<Answer> {
-        let Participant { replicas, partition, ref replica, call } = *self;
+        let Participant { replicas, partition, ref replica, call, .. } = *self;
         let slice = &prepare.slice;
         slice.check()?;
         // The records are written twice: in the intent, and when it is finished.
@@ -227,7 +234,7 @@ impl Participant<'_> {
         needs: Needs,
         procedure: impl FnOnce(Context<'_>, &mut Overlay) -> Planned<Answer> + Send + 'static,
     ) -> Result<Answer> {
-        let Participant { replicas, partition, ref replica, call } = *self;
+        let Participant { replicas, partition, ref replica, call, .. } = *self;
         replicas.check_intact(partition, replica)?;
         let proposal = Proposal { request: STAMPED, attempt: None, demand: demand(call, needs), procedure };
         self.run_procedure(proposal).await?.now()
@@ -242,7 +249,7 @@ impl Participant<'_> {
         T: Send + 'static,
         F: FnOnce(Context<'_>, &mut Overlay) -> Planned<T> + Send + 'static,
     {
-        let Participant { replicas, partition, ref replica, call } = *self;
+        let Participant { replicas, partition, ref replica, call, .. } = *self;
         let totals = replica.totals.clone();
         let quotas = replicas.full_quotas();
         let (sender, mut planned) = oneshot::channel();

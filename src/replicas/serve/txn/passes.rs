@@ -3,23 +3,18 @@
 use std::sync::Arc;
 
 use prost::Message as _;
-use rushkv_protocol::txn::Access;
 
 use super::Participant;
-use crate::budget::work::{Kind, Permit};
+use crate::budget::work::Permit;
 use crate::error::{Result, invalid, refused};
 use crate::kv::Txn;
 use crate::kv::txn::snapshot::{Content, Open, Opened, Reading, Seen, Standing, Validity};
 use crate::kv::txn::{Evaluated, Report, Wanted, steps};
 use crate::raft::{Keyspace, KeyspaceView, Overlay};
 use crate::replicas::snapshots::Pinned;
-use crate::replicas::{Replica, costs};
-use crate::request::Consistency;
+use crate::replicas::{Replica, Source};
 use crate::runtime;
 use crate::waits::Wait;
-
-/// Up to this many small records are read on the caller's thread, which takes less time than handing them to another one.
-const INLINE_READS_MAX: usize = 8;
 
 /// A view of a partition, and what its replica had in memory at the same log index.
 struct Sight {
@@ -83,7 +78,7 @@ impl Participant<'_> {
             (meanwhile(&standing), standing)
         };
         let (view, (result, standing)) =
-            replicas.leader_view(partition, replica, look, call.deadline).await?;
+            replicas.view_as(self.source, partition, replica, look, call.deadline).await?;
         if !standing.serves(open.generation) {
             return Err(replicas.view.moved_error(partition, [].iter()));
         }
@@ -100,20 +95,11 @@ impl Participant<'_> {
 
     /// Checks a slice from another node, and waits for its turn unless it is cheap.
     async fn admit_slice(&self, replica: &Replica, slice: &Txn) -> Result<Option<Permit>> {
-        let Participant { replicas, call, .. } = *self;
         slice.check()?;
         if !slice.is_read_only() {
             return invalid("a slice with a write has to be prepared");
         }
-        let is_short = |(at, access)| at < INLINE_READS_MAX && matches!(access, Access::Read(_));
-        if slice.accesses().enumerate().all(is_short)
-            && !replica.has_large_values()
-            && replicas.is_disk_fast()
-        {
-            return Ok(None);
-        }
-        // Like a page of a scan, the results can be large before they are counted.
-        replicas.work.wait_for_turn(Kind::Scan, costs::PAGE, call).await.map(Some)
+        self.wait_unless_cheap(replica, slice).await
     }
 
     async fn read_slice(
@@ -131,18 +117,14 @@ impl Participant<'_> {
             reserve(report.bytes())?;
             Ok(report)
         };
-        let _reading = self.call.waits.begin(Wait::Disk);
-        let report = match permit {
-            Some(permit) => permit.run(read).await?,
-            None => read(),
-        };
-        report.map_err(|failure| self.evaluation_error(failure))
+        self.evaluate(permit, read).await
     }
 
     /// Places the hold of an Open, and waits for the intents that would make its pass fail.
     async fn await_writers(&self, open: &Open) -> Result<(Replica, Keyspace)> {
         let Participant { replicas, partition, call, .. } = *self;
-        let replica = replicas.led_replica(partition)?;
+        let is_leader = self.source == Source::Leader;
+        let replica = if is_leader { replicas.led_replica(partition)? } else { self.replica.clone() };
         let wanted = match open.hold {
             Some(hold) => {
                 replica.pending.holds.place(hold, &open.scope, call.user.client());
@@ -150,9 +132,9 @@ impl Participant<'_> {
             }
             None => Wanted::Scope(&open.scope),
         };
-        // An outdated view does no harm if a Validate follows.
-        let consistency = if open.confirms { Consistency::Linearizable } else { Consistency::Stale };
-        let confirmed = replicas.readable_replica(partition, consistency, call.deadline);
+        // An outdated view does no harm if a Validate follows. But that of a follower would often make it fail.
+        let source = if is_leader && !open.confirms { Source::Stale } else { self.source };
+        let confirmed = replicas.readable_replica(partition, source, call.deadline);
         let (replica, keyspace) = call.waits.during(Wait::Replication, confirmed).await?;
         let cleared = replicas.await_locks(partition, (&replica, &keyspace), wanted, call.deadline);
         call.waits.during(Wait::Lock, cleared).await?;
@@ -162,13 +144,14 @@ impl Participant<'_> {
     /// Returns whether what an Open has seen has been true ever since, and no other transaction is about to change it.
     pub(super) async fn validate(&self, validity: Validity) -> Result<bool> {
         let Participant { replicas, partition, call, .. } = *self;
-        let confirmed = replicas.readable_replica(partition, Consistency::Linearizable, call.deadline);
+        let confirmed = replicas.readable_replica(partition, self.source, call.deadline);
         let (replica, _) = call.waits.during(Wait::Replication, confirmed).await?;
         let totals = replica.totals.clone();
         let scope = validity.scope.clone();
         let look = move |index| Standing::of(&totals, &scope, index);
         // Up to this view, each change is either in the feed, or still in an intent.
-        let (view, standing) = replicas.leader_view(partition, &replica, look, call.deadline).await?;
+        let (view, standing) =
+            replicas.view_as(self.source, partition, &replica, look, call.deadline).await?;
         if !standing.is_unchanged(&replica.feed, &validity) {
             return Ok(false);
         }

@@ -264,8 +264,8 @@ pub fn isolate(node: NodeId) {
     }
 }
 
-/// Each node in turn has a slow disk, and is then isolated. Random faults rarely hit the short times in which a follower
-/// is ahead of its leader, or in which a partition has two leaders.
+/// Each node in turn has a slow disk, and is then isolated. Random faults rarely hit the short times in which a leader
+/// has not applied what is committed, or in which a partition has two leaders.
 pub async fn with_weak_leaders(seed: u64) {
     start_calm().await;
     let (tags, end) = (tags(), Instant::now() + 15 * SECOND);

@@ -289,15 +289,6 @@ fn detects_a_feed_with_a_wrong_floor() {
 }
 
 #[test]
-fn detects_a_feed_from_a_follower() {
-    assert_detected_in(
-        watch::with_weak_leaders,
-        InjectedBug::FollowerFeeds,
-        &["which was seen before", "outdated state"],
-    );
-}
-
-#[test]
 fn detects_a_feed_that_skips_changes() {
     assert_detected_in(watch::during_faults, InjectedBug::ProgressPassesChange, LOST_EVENT);
 }

@@ -94,6 +94,23 @@ pub(crate) fn decode_confirm_answer(answer: Bytes) -> Result<Verdict, Malformed>
     Ok(verdict)
 }
 
+pub(crate) fn encode_position_answer(applied: Option<LogId>) -> Bytes {
+    let mut out = start(POSITION, LOG_ID_BYTES_MAX);
+    put_log_id(&mut out, applied);
+    out.freeze()
+}
+
+/// Returns `None` if the receiver is not confirmed as the leader with this vote.
+pub(crate) fn decode_position_answer(answer: Bytes, leader: &Vote) -> Result<Option<LogId>, Malformed> {
+    let mut input = answer_to(POSITION, answer)?;
+    let applied = take_log_id(&mut input)?;
+    if let Some(applied) = applied.filter(|applied| applied.term != leader.leader_id.term) {
+        return Err(input.error(format!("{applied} can't be the position of the leader with vote {leader}")));
+    }
+    input.end()?;
+    Ok(applied)
+}
+
 pub(crate) fn encode_transfer_answer(answer: &TransferLeaderResponse<TypeConfig>) -> Bytes {
     let mut out = start(TRANSFER_LEADER, 1 + VOTE_BYTES);
     match answer {

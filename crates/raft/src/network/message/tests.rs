@@ -148,6 +148,18 @@ fn other_messages_round_trip() {
 }
 
 #[test]
+fn a_position_is_from_the_term_of_its_leader() {
+    let leader = Vote::new_committed(4, 8);
+    let request = encode_position(&leader);
+    assert_eq!(needed_protocol(&request), 3);
+    assert!(matches!(Request::decode(FROM, request), Ok(Request::Position(vote)) if vote == leader));
+    Request::decode(FROM, encode_position(&Vote::new(4, 8))).unwrap_err();
+    let decoded = |applied| decode_position_answer(encode_position_answer(applied), &leader).ok();
+    let id = |term| Some(LogId { term, index: 9 });
+    assert_eq!([None, id(4), id(3), id(5)].map(decoded), [Some(None), Some(id(4)), None, None]);
+}
+
+#[test]
 fn invalid_leader_messages_are_rejected() {
     let mut request = append(4, &[vec![1]]);
     request.vote = Vote::new(4, FROM.0);

@@ -235,6 +235,11 @@ impl Locks {
         }
     }
 
+    /// Returns whether a read would have to wait.
+    pub fn has_writers(&self, wanted: Wanted<'_>) -> bool {
+        !self.is_empty() && !self.table.lock().writers(wanted).is_empty()
+    }
+
     /// Returns the intents that may change keys of a scope.
     pub(super) fn writers_in(&self, scope: &Scope) -> Vec<Writer> {
         let table = self.table.lock();
