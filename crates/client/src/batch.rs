@@ -179,8 +179,11 @@ async fn get_part(
             true => BatchStatus::from_errors(response.results.iter().map(read_error)),
             false => BatchStatus::Done,
         };
-        let answer =
-            client.caller().call_for_keys(Kind::Read, &hashes, &request, deadline, send, inspect).await;
+        let answer = client
+            .caller()
+            .spreading()
+            .call_for_keys(Kind::Read, &hashes, &request, deadline, send, inspect)
+            .await;
         let (response, endpoint) = match answer {
             Ok((response, endpoint)) if response.results.len() == pending.len() => (response, endpoint),
             failed => {

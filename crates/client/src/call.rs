@@ -59,11 +59,18 @@ pub(super) struct Caller<'a> {
     pub(super) inner: &'a Arc<Inner>,
     /// The number of earlier attempts without a response, if the call is a write that is safe to repeat.
     unanswered: Option<usize>,
+    /// Whether the call is a read that any replica of its partition can serve.
+    is_spread: bool,
 }
 
 impl<'a> Caller<'a> {
     pub(super) fn new(inner: &'a Arc<Inner>) -> Caller<'a> {
-        Caller { inner, unanswered: None }
+        Caller { inner, unanswered: None, is_spread: false }
+    }
+
+    /// Returns a caller for a linearizable read of keys, which goes to a follower [if the leader is busy](crate::load).
+    pub(super) fn spreading(self) -> Caller<'a> {
+        Caller { is_spread: true, ..self }
     }
 
     /// Returns a caller for a write with a request id, whose attempt can therefore end early.
@@ -168,7 +175,9 @@ impl<'a> Caller<'a> {
         let mut rounds = Rounds::new(self.inner);
         loop {
             let leader = hashes.first().and_then(|hash| routes.leader_of(*hash));
-            let endpoint = rounds.next(leader.clone(), deadline).await?;
+            let may_spread = self.is_spread && rounds.last_error.is_none();
+            let follower = leader.as_ref().filter(|_| may_spread).and_then(|it| routes.relief(hashes[0], it));
+            let endpoint = rounds.next(follower.or_else(|| leader.clone()), deadline).await?;
             let attempt_deadline = match kind {
                 Kind::Write => deadline,
                 Kind::Read if hashes.len() == 1 => {
@@ -177,6 +186,7 @@ impl<'a> Caller<'a> {
                 Kind::Read => divide_deadline(deadline, rounds.untried()),
             };
             let answer = {
+                let _in_flight = endpoint.load.add();
                 let attempt = pin!(async {
                     let left = || attempt_deadline.saturating_duration_since(Instant::now());
                     if let Some(call) = codec.and_then(|codec| codec.start(&endpoint, message, left()))

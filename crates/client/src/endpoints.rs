@@ -26,6 +26,7 @@ use tonic::transport::{Channel, Endpoint as ConnectOptions};
 use crate::connections::{Connections, StreamSlot};
 use crate::credential::Credential;
 use crate::health::Health;
+use crate::load::Load;
 use crate::{Builder, cluster_client};
 
 /// The host to use for an endpoint that consists only of a port, such as `:8080`.
@@ -66,6 +67,7 @@ pub(super) struct Endpoint {
     connect_options: ConnectOptions,
     connections: RwLock<Connections>,
     pub(super) health: Health,
+    pub(super) load: Load,
 }
 
 impl Endpoint {
@@ -109,6 +111,7 @@ impl Endpoint {
             connect_options,
             connections: RwLock::new(Connections::new(connections)),
             health: Health::new(),
+            load: Load::default(),
         })
     }
 
@@ -125,6 +128,7 @@ impl Endpoint {
             connect_options: self.connect_options.clone(),
             connections: RwLock::new(self.connections.read().for_another_cluster()),
             health: self.health.successor(),
+            load: Load::default(),
             ..**self
         });
         if !self.is_healthy() {

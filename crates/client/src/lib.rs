@@ -76,6 +76,7 @@ mod health;
 mod lease;
 pub mod limits;
 mod live_map;
+mod load;
 mod lock;
 mod registration;
 mod routes;
@@ -442,7 +443,7 @@ impl Client {
             }
             Source::Leader => {
                 let hash = partitioning::hash(&request.key);
-                self.caller().call_leader(Kind::Read, hash, &request, deadline, send).await?
+                self.caller().spreading().call_leader(Kind::Read, hash, &request, deadline, send).await?
             }
         };
         Ok(response.record.map(Record::from))

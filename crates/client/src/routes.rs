@@ -14,6 +14,7 @@ use rushkv_protocol::rpc::Leader;
 use rushkv_protocol::types::{Epoch, PartitionId};
 
 use super::endpoints::{Endpoint, Pool};
+use super::load;
 
 /// The partitions of the cluster and their known leaders.
 #[derive(Debug)]
@@ -22,6 +23,8 @@ struct Table {
     epoch: Epoch,
     routing: RoutingTable,
     leaders: BTreeMap<PartitionId, Arc<Endpoint>>,
+    /// The nodes that serve linearizable reads without forwarding them, whichever of them leads.
+    readers: BTreeMap<PartitionId, Vec<Arc<Endpoint>>>,
 }
 
 /// The routing table, once the client has received one.
@@ -36,6 +39,13 @@ impl Routes {
         let table = self.table.read();
         let table = table.as_ref()?;
         table.leaders.get(&table.routing.partition_of(hash)).cloned()
+    }
+
+    /// See [`load::relief`].
+    pub(super) fn relief(&self, hash: u64, leader: &Endpoint) -> Option<Arc<Endpoint>> {
+        let table = self.table.read();
+        let table = table.as_ref()?;
+        load::relief(leader, table.readers.get(&table.routing.partition_of(hash))?).cloned()
     }
 
     /// Forgets the table, because the client has moved to another cluster.
@@ -128,13 +138,16 @@ impl Table {
         let addresses: BTreeMap<&str, &str> =
             topology.nodes.iter().map(|node| (node.name.as_str(), node.address.as_str())).collect();
         let mut routes = Vec::with_capacity(topology.partitions.len());
-        let mut leaders = BTreeMap::new();
+        let (mut leaders, mut readers) = (BTreeMap::new(), BTreeMap::new());
+        let endpoint_of = |node: &str| pool.learn(addresses.get(node)?, &topology.cluster_id);
         for one in &topology.partitions {
             let partition = PartitionId(one.id);
             routes.push(Route { first: one.first_hash, last: one.last_hash, partition });
-            let address = addresses.get(one.leader.as_str());
-            if let Some(endpoint) = address.and_then(|address| pool.learn(address, &topology.cluster_id)) {
-                leaders.insert(partition, endpoint);
+            leaders.extend(endpoint_of(&one.leader).map(|leader| (partition, leader)));
+            if topology.cluster_version >= load::FOLLOWERS_READ_FROM {
+                // A learner is usually still being filled.
+                let voters = one.replicas.iter().filter(|replica| replica.role() != v1::ReplicaRole::Learner);
+                readers.insert(partition, voters.filter_map(|replica| endpoint_of(&replica.node)).collect());
             }
         }
         Ok(Table {
@@ -142,6 +155,7 @@ impl Table {
             epoch: Epoch(topology.epoch),
             routing: RoutingTable::new(routes)?,
             leaders,
+            readers,
         })
     }
 }

@@ -138,7 +138,7 @@ func (p *Pool) GetBatch(ctx context.Context, keys [][]byte, snapshot string) ([]
 		var err *Error
 		for len(pending) > 0 && err == nil {
 			// Any node can read a snapshot, so a success would not show who leads.
-			to := route{toLeader: snapshot == "", hash: hashes[pending[0]]}
+			to := route{toLeader: snapshot == "", hash: hashes[pending[0]], isSpread: true}
 			err = c.read(to, func(a attempt) (forwarded hint, err *Error) {
 				pending, forwarded, err = a.getSome(ctx, keys, snapshot, pending, records)
 				return forwarded, err
@@ -161,6 +161,8 @@ func (p *Pool) GetBatch(ctx context.Context, keys [][]byte, snapshot string) ([]
 
 // getSome requests the keys at some positions, and stores their records. It returns the positions that are left.
 func (a attempt) getSome(ctx context.Context, keys [][]byte, snapshot string, positions []int, records []*v1.Record) ([]int, hint, *Error) {
+	a.node.load.Add(1)
+	defer a.node.load.Add(-1)
 	request := &v1.BatchGetRequest{Snapshot: snapshot}
 	for _, position := range positions {
 		request.Keys = append(request.Keys, keys[position])

@@ -22,6 +22,8 @@ const (
 type route struct {
 	toLeader bool
 	hash     uint64
+	// isSpread says whether the call is a read that a follower can serve, if the leader is busy.
+	isSpread bool
 }
 
 func toLeaderOf(hash uint64) route {
@@ -83,7 +85,11 @@ func (c *call) next(to route) (attempt, *Error) {
 		if to.toLeader {
 			leader = own.leaderOf(to.hash)
 		}
-		if n := c.choose(leader); n != nil {
+		first := leader
+		if leader != nil && to.isSpread && c.failure == nil {
+			first = idlest(leader, own.readersOf(to.hash))
+		}
+		if n := c.choose(first); n != nil {
 			n.noteRequest()
 			now := time.Now()
 			deadline := now.Add(c.timeFor(n, now))
@@ -141,9 +147,9 @@ func (c *call) giveUp(cause error) *Error {
 }
 
 // choose returns nil at the end of a round.
-func (c *call) choose(leader *node) *node {
-	if leader != nil && !slices.Contains(c.tried, leader) && leader.shouldTry() {
-		return leader
+func (c *call) choose(first *node) *node {
+	if first != nil && !slices.Contains(c.tried, first) && first.shouldTry() {
+		return first
 	}
 	if n := c.pool.pick(c.tried); n != nil {
 		return n

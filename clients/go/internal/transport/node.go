@@ -30,6 +30,8 @@ type node struct {
 	isLearned bool
 	pipelines pipelines
 	health
+	// load is the number of calls for keys in flight. A node that is slow collects more.
+	load atomic.Int32
 
 	mu       sync.Mutex
 	isClosed bool

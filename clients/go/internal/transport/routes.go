@@ -30,6 +30,8 @@ type partition struct {
 	firstHash, lastHash uint64
 	leader              atomic.Pointer[node]
 	revision            atomic.Uint64
+	// readers serve linearizable reads without forwarding them, whichever of them leads.
+	readers []*node
 }
 
 func newCluster(id string) *cluster {
@@ -52,6 +54,13 @@ func (c *cluster) partitionOf(hash uint64) *partition {
 func (c *cluster) leaderOf(hash uint64) *node {
 	if p := c.partitionOf(hash); p != nil {
 		return p.leader.Load()
+	}
+	return nil
+}
+
+func (c *cluster) readersOf(hash uint64) []*node {
+	if p := c.partitionOf(hash); p != nil {
+		return p.readers
 	}
 	return nil
 }
@@ -91,6 +100,7 @@ func (c *cluster) learnRevision(details map[string]string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	learned.leader.Store(c.leaderOf(firstHash))
+	learned.readers = c.readersOf(firstHash)
 	overlaps := func(p *partition) bool { return p.firstHash <= lastHash && p.lastHash >= firstHash }
 	others := slices.DeleteFunc(slices.Clone(*c.partitions.Load()), overlaps)
 	c.store(append(others, learned))

@@ -19,7 +19,7 @@ func (p *Pool) Do(ctx context.Context, request *v1.PipelineRequest) (*v1.Pipelin
 	}
 	var to route
 	if get := request.GetGet(); get.GetConsistency() != v1.Consistency_CONSISTENCY_STALE && get.GetSnapshot() == "" {
-		to = toLeaderOf(hashOf(request))
+		to = route{toLeader: true, hash: hashOf(request), isSpread: true}
 	}
 	var response *v1.PipelineResponse
 	err := p.newCall(ctx, p.Deadline(ctx)).read(to, func(a attempt) (forwarded hint, err *Error) {
@@ -120,6 +120,8 @@ func (w *Write) raiseRevisions(own *cluster, response *v1.PipelineResponse) {
 
 // send uses the node's pipeline if it can, and otherwise a stream of its own.
 func (a attempt) send(ctx context.Context, request *v1.PipelineRequest) (*v1.PipelineResponse, hint, *Error) {
+	a.node.load.Add(1)
+	defer a.node.load.Add(-1)
 	var forwarded hint
 	response, err := a.node.pipelines.call(ctx, a, request)
 	if response == nil && err == nil {

@@ -114,6 +114,13 @@ func (p *Pool) receiveTopology(stream *Stream, own *cluster, timeout time.Durati
 		partitions[at] = &partition{firstHash: reported.FirstHash, lastHash: reported.LastHash}
 		partitions[at].leader.Store(members[reported.Leader])
 		partitions[at].revision.Store(reported.Revision)
+		for _, replica := range reported.Replicas {
+			// A learner is usually still being filled.
+			serves := topology.ClusterVersion >= followersReadFrom && replica.Role != v1.ReplicaRole_REPLICA_ROLE_LEARNER
+			if n := members[replica.Node]; n != nil && serves {
+				partitions[at].readers = append(partitions[at].readers, n)
+			}
+		}
 	}
 	own.replace(topology.Epoch, partitions)
 	return true
