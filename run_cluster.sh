@@ -36,12 +36,14 @@ ln -s "$PWD/$dir/node1" "$short/node1"
 ctl() { ./rushkvctl -s "unix:$short/node1/admin.sock" "$@"; }
 if [ -n "$secret" ] && [ ! -e "$secret" ]; then ./rushkvctl secret generate "$secret" >/dev/null; fi
 peers=$(seq -f "$host:%g" 8080 $((8079 + count)) | paste -s -d , -)
+# By default, up to three nodes would get one partition, and hide what a program has to cope with in a larger cluster.
+if [ "$count" -le 3 ]; then partitions=4; else partitions=auto; fi
 pids=
 # Start each node in its own process group. Otherwise Ctrl-C would reach it twice: directly and through this script.
 set -m
 for n in $(seq "$count"); do
     ./rushkv -id="node$n" -addr="$host" -port=$((8079 + n)) -data="./$dir/node$n" --set "peers=$peers" \
-        --set cluster.replace_after=20s --set "security.secret_file=$secret" </dev/null >>"$dir/node$n.log" 2>&1 &
+        --set "cluster.partitions=$partitions" --set cluster.replace_after=20s --set "security.secret_file=$secret" </dev/null >>"$dir/node$n.log" 2>&1 &
     pids="$pids $!"
 done
 set +m

@@ -70,7 +70,7 @@ def hang(cluster: SecuredCluster, at: int, clients: dict[Writer, Driver], number
 
 
 def one_round(writers: Sequence[Writer]) -> Iterator[tuple[str, dict[Writer, float]]]:
-    with SecuredCluster(3) as cluster, contextlib.ExitStack() as stack:
+    with SecuredCluster(3, "cluster.partitions=4") as cluster, contextlib.ExitStack() as stack:
         clients = {it: stack.enter_context(contextlib.closing(Driver(it[0], cluster.url))) for it in writers}
         for client in clients.values():
             client.call("get", key="connect")

@@ -31,7 +31,7 @@ def is_impaired(node):
 
 
 def test_overload_impairs_no_node():
-    with Cluster(3, f"storage.engine={ENGINE}") as cluster:
+    with Cluster(3, "cluster.partitions=4", f"storage.engine={ENGINE}") as cluster:
         for phase, workloads in PHASES.items():
             seconds = round(MINUTES * 60 / len(PHASES))
             bench = [binary("rushkv-cli"), "--server", cluster.servers, "bench", f"--duration={seconds}s", *KEEP]

@@ -88,7 +88,9 @@ func start(t testing.TB, settings []string) (string, error) {
 	defer log.Close()
 
 	server := exec.Command(program, "--config="+config, "--id=test", "--addr=127.0.0.1", "--port=0", "--data="+filepath.Join(dir, "data"))
-	for _, setting := range slices.Concat([]string{"metrics.addr=off"}, settings, []string{"log.format=json"}) {
+	// With one partition, tests could rely on an order between keys that a larger cluster does not keep.
+	defaults := []string{"metrics.addr=off", "cluster.partitions=4"}
+	for _, setting := range slices.Concat(defaults, settings, []string{"log.format=json"}) {
 		server.Args = append(server.Args, "--set="+setting)
 	}
 	server.Env = []string{}

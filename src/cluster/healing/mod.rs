@@ -24,7 +24,7 @@ use crate::router::Router;
 use crate::supervisor::{Ending, Pulse};
 use crate::types::{NodeId, PartitionId, ReplicaId};
 use crate::view::ClusterView;
-use crate::{dev_build, placement, raft};
+use crate::{dev_build, raft};
 use plan::{Copies, Decision, Report, View, decide};
 
 /// How often the leader of group 0 checks whether a member has returned.
@@ -125,8 +125,7 @@ impl Healer {
             .flat_map(|report| report.led.values())
             .map(|it| it.bytes)
             .sum();
-        let partitions =
-            placement::partitions_needed(&state.candidates(), state.replicas, bytes, state.partitions_wanted);
+        let partitions = state.partitions_needed(bytes);
         if partitions > state.partitions_wanted && !state.is_splitting() {
             let (by, grow) =
                 (meta::Actor::node(self.view.name()), Command::Split(meta::SplitCommand::Grow(partitions)));

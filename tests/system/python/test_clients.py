@@ -15,7 +15,7 @@ NODE_EXAMPLE = ["node", "examples/node/main.js"]
 
 @pytest.fixture
 def cluster():
-    with SecuredCluster(3) as cluster:
+    with SecuredCluster(3, "cluster.partitions=4") as cluster:
         yield cluster
 
 

@@ -65,7 +65,7 @@ def replace_with_restored(cluster, backups):
 
 def test_three_applications_share_a_cluster_and_survive_its_faults(scratch, monkeypatch, backups):
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(SecuredCluster(3))
+        cluster = stack.enter_context(SecuredCluster(3, "cluster.partitions=4"))
         gateways = {}
         for name in ("kubernetes", "patroni", "vault"):
             url = url_for(cluster, name)

@@ -98,7 +98,7 @@ def test_a_node_uses_half_of_the_limit_of_its_cgroup_by_default(program):
 
 
 def test_three_nodes_serve_each_load(subtests, program):
-    with Cluster(3, program=program) as cluster:
+    with Cluster(3, "cluster.partitions=4", program=program) as cluster:
         for name, words in LOADS.items():
             with subtests.test(name):
                 load(cluster.nodes, name, words)

@@ -249,7 +249,7 @@ def nodes_go(subtests, nodes):
 
 
 def test_a_cluster_under_load(subtests, scratch):
-    with Cluster(NODES) as cluster:
+    with Cluster(NODES, "cluster.partitions=4") as cluster:
         nodes = cluster.nodes
         prometheus = Prometheus(scratch, [f"127.0.0.1:{node.metrics_port}" for node in nodes])
         try:

@@ -98,7 +98,7 @@ def nginx(cluster, edit=lambda text: text):
 
 @pytest.fixture(scope="module")
 def proxy():
-    with SecuredCluster(3, f"tls.names={NAME}") as cluster, nginx(cluster) as proxy:
+    with SecuredCluster(3, "cluster.partitions=4", f"tls.names={NAME}") as cluster, nginx(cluster) as proxy:
         yield proxy
 
 

@@ -20,7 +20,10 @@ def test_no_call_fails(scratch):
     secret, ca, token = (scratch / name for name in ("cluster.secret", "ca.pem", "token"))
     with_secret = f"security.secret_file={secret}"
     with_tls = {"RUSHKV_CA_FILE": str(ca), "RUSHKV_TOKEN_FILE": str(token)}
-    with Cluster(3, "security.insecure=true", host="0.0.0.0") as cluster, contextlib.ExitStack() as loads:
+    with (
+        Cluster(3, "cluster.partitions=4", "security.insecure=true", host="0.0.0.0") as cluster,
+        contextlib.ExitStack() as loads,
+    ):
         cluster.wait_for("cluster", "health", seconds=60)
         plaintext = loads.enter_context(CheckedLoad(cluster, "plaintext/"))
 

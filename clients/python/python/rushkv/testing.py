@@ -69,7 +69,9 @@ class Node:
         config.touch()
         argv = [program, f"--config={config}", "--id=test", "--addr=127.0.0.1", "--port=0"]
         argv.append(f"--data={self._directory / 'data'}")
-        argv += [f"--set={setting}" for setting in ("metrics.addr=off", *settings, "log.format=json")]
+        # With one partition, tests could rely on an order between keys that a larger cluster does not keep.
+        defaults = ("metrics.addr=off", "cluster.partitions=4")
+        argv += [f"--set={setting}" for setting in (*defaults, *settings, "log.format=json")]
         with log.open("wb") as output:
             # In its own session, the node outlasts Ctrl-C, so that fixtures can still use it to clean up.
             server = subprocess.Popen(

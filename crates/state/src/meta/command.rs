@@ -27,7 +27,7 @@ use super::settings::Setting;
 use super::splits::SplitCommand;
 use super::state::{JoinTarget, Member, MemberState, RemovedMember, State};
 use super::users::{QuotaUpdate, UserChange, UserUpdate};
-use crate::placement::{Placement, RoutingTable, partitions_needed, place, place_around};
+use crate::placement::{Placement, RoutingTable, place, place_around};
 
 /// Parameters of a new cluster.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -352,7 +352,7 @@ impl State {
         self.group0.replicas = self.members.keys().map(|number| group0_replica(*number)).collect();
         self.settings.insert(Setting::Partitions, form.partitions.into());
         self.partitions_wanted = match form.partitions {
-            0 => partitions_needed(&self.candidates(), self.replicas, 0, 1),
+            0 => self.partitions_needed(0),
             count => count,
         };
         let routes = RoutingTable::equal(self.partitions_wanted);

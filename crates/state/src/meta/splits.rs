@@ -3,9 +3,10 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use rushkv_base::types::{NodeId, PartitionId};
+use rushkv_base::version::VERSION_4;
 
 use super::{Partition, Setting, State};
-use crate::placement::{Route, Tally};
+use crate::placement::{self, Route, Tally};
 
 /// The generation with which a new partition opens. It is filled in the one before.
 pub const CHILD_GENERATION: u64 = 2;
@@ -96,6 +97,16 @@ impl State {
 
     pub fn is_splitting(&self) -> bool {
         !self.splits.is_empty() || self.partitions.len() < self.partitions_wanted as usize
+    }
+
+    /// Returns how many partitions the members need for `bytes` of data, if the number is automatic.
+    pub fn partitions_needed(&self, bytes: u64) -> u32 {
+        let members = self.candidates();
+        // If each member has all data and serves reads, more partitions would only make batches smaller, and transactions slower.
+        match self.version >= VERSION_4 && members.len() <= self.replicas as usize {
+            true => placement::partitions_for_data(bytes, self.partitions_wanted),
+            false => placement::partitions_needed(&members, self.replicas, bytes, self.partitions_wanted),
+        }
     }
 
     /// Returns the partitions that are too wide, and take no part in a split yet.

@@ -39,6 +39,11 @@ impl Tally {
     }
 }
 
+/// Returns the smallest power of two, from `least` on, with which `bytes` of data fit.
+pub fn partitions_for_data(bytes: u64, least: u32) -> u32 {
+    smallest(|count| count >= least && bytes <= u64::from(count) * BYTES_MAX)
+}
+
 /// Returns the smallest power of two, from `least` on, with which each member leads a partition and holds at most 1.25 times
 /// its share, and with which `bytes` of data fit.
 pub fn partitions_needed(members: &[Candidate], replicas: u32, bytes: u64, least: u32) -> u32 {
@@ -46,10 +51,11 @@ pub fn partitions_needed(members: &[Candidate], replicas: u32, bytes: u64, least
     let is_balanced = |partitions: usize| {
         partitions >= PER_NODE_MAX * members.len() || Shares::new(&members, partitions, replicas).are_even()
     };
+    let least = partitions_for_data(bytes, least);
+    smallest(|count| count >= least && is_balanced(count as usize))
+}
+
+fn smallest(suffices: impl Fn(u32) -> bool) -> u32 {
     let mut counts = (0..PARTITIONS_MAX.ilog2()).map(|exponent| 1 << exponent);
-    counts
-        .find(|count| {
-            *count >= least && bytes <= u64::from(*count) * BYTES_MAX && is_balanced(*count as usize)
-        })
-        .unwrap_or(PARTITIONS_MAX)
+    counts.find(|count| suffices(*count)).unwrap_or(PARTITIONS_MAX)
 }

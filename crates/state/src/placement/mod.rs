@@ -13,7 +13,7 @@ mod tests;
 
 pub use absent::place_around;
 pub use assignment::{Placement, check, place};
-pub use growth::{Tally, partitions_needed};
+pub use growth::{Tally, partitions_for_data, partitions_needed};
 pub use ring::Candidate;
 pub use rushkv_protocol::partitioning::{Route, RoutingTable, hash, hash_tag};
 pub use substitute::substitute;

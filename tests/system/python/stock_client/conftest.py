@@ -10,9 +10,9 @@ from harness import Cluster, SecuredCluster
 CLUSTERS = {
     "1-fjall": lambda: Cluster(1),
     "1-sled": lambda: Cluster(1, "storage.engine=sled"),
-    "3-fjall": lambda: Cluster(3),
-    "3-sled": lambda: Cluster(3, "storage.engine=sled"),
-    "3-tls": lambda: SecuredCluster(3, rules=["read,write *", "monitor", "admin"]),
+    "3-fjall": lambda: Cluster(3, "cluster.partitions=4"),
+    "3-sled": lambda: Cluster(3, "cluster.partitions=4", "storage.engine=sled"),
+    "3-tls": lambda: SecuredCluster(3, "cluster.partitions=4", rules=["read,write *", "monitor", "admin"]),
 }
 
 

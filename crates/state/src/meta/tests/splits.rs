@@ -100,3 +100,20 @@ fn no_recovery_ends_a_mismatch() {
     let mismatch = Some(SplitPhase::Mismatch { copied: COPIED, found: OTHER });
     assert_eq!(step(&mut state, SplitCommand::Compared(CHILD, COPIED)), mismatch);
 }
+
+#[test]
+fn members_that_all_hold_all_data_need_one_partition_once_followers_serve_reads() {
+    use rushkv_base::version::{VERSION_3, VERSION_4};
+    let needed = |version, nodes: usize, gib: u64| {
+        let members = ["a", "b", "c", "d", "e", "f"][..nodes].iter().map(|name| testing::member(name));
+        State { version, ..testing::new_cluster(1, members) }.partitions_needed(gib << 30)
+    };
+    assert_eq!([1, 2, 3, 4, 6].map(|nodes| needed(VERSION_4, nodes, 0)), [1, 1, 1, 4, 8]);
+    assert_eq!([4, 5, 20].map(|gib| needed(VERSION_4, 3, gib)), [1, 2, 8]);
+    assert_eq!([2, 3].map(|nodes| needed(VERSION_3, nodes, 0)), [2, 4]);
+    assert_eq!(
+        State { version: VERSION_4, ..new_cluster(&["a"]) }.partitions_needed(0),
+        16,
+        "it never falls"
+    );
+}
