@@ -5,12 +5,14 @@ import contextlib
 import dataclasses
 import functools
 import http.client
+import json
 import os
 import pathlib
 import re
 import shutil
 import socket
 import subprocess
+from collections.abc import Iterator
 
 from harness import Failed, SecuredCluster, binary, free_port, poll, run, single_node, temporary_directory
 
@@ -211,6 +213,26 @@ def etcd_name():
 
 
 @contextlib.contextmanager
+def nats(nodes: int) -> Iterator[Servers]:
+    """JetStream, with an fsync of its log for each write. The first client has to wait for its election."""
+    ports = LOOPBACK.ports(2 * nodes)
+    routes = [f"nats://{HOST}:{port}" for port in ports[nodes:]]
+    with temporary_directory() as directory:
+        commands = []
+        for at in range(nodes):
+            settings = {
+                "server_name": f"node{at + 1}",
+                "listen": f"{HOST}:{ports[at]}",
+                "jetstream": {"store_dir": "data", "sync_interval": "always"},
+                "cluster": {"name": "bench", "listen": f"{HOST}:{ports[nodes + at]}", "routes": routes},
+            }
+            (directory / f"{at}.conf").write_text(json.dumps(settings, indent=1))
+            commands.append([program_from("NATS"), "--config", directory / f"{at}.conf"])
+        with processes(commands, lambda: all(map(listens, ports[:nodes]))) as pids:
+            yield Servers("nats", ",".join(f"{HOST}:{port}" for port in ports[:nodes]), pids)
+
+
+@contextlib.contextmanager
 def redis():
     port = free_port()
     durability = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
@@ -240,14 +262,15 @@ def program_from(variable):
 
 
 @contextlib.contextmanager
-def with_limited_cpu(server, core_percent):
-    """Starts and fills a cluster, and then limits each of its processes to a share of a core."""
+def with_limited_cpu(server, core_percent, fills=True):
+    """Starts and `fills` a cluster, and then limits each of its processes to a share of a core."""
     parent, limits = cpu_cgroup(period_us=CPU_QUOTA_US * 100 // core_percent)
     if not os.access(parent, os.W_OK):
         raise Failed("creating cgroups needs root")
     # Only an empty cgroup can be removed, so the servers stop first.
     with contextlib.ExitStack() as removals, server() as cluster:
-        cluster.fill()
+        if fills:
+            cluster.fill()
         for pid in cluster.pids:
             cgroup = parent / f"rushkv-bench-{pid}"
             cgroup.mkdir()

@@ -15,6 +15,9 @@ Rows, by default all:
 The clients take turns in a warm-up and ROUNDS (5) rounds of SAMPLE_SECONDS (8). RUSHKV_BIN is the directory with the programs. BEFORE
 names that of another build to compare with. Without ETCD, etcd is left out. CHART names a file for a chart.
 
+PARTITIONS adds a cluster with that many partitions. CORE_PERCENT limits each server to a share of a core, as if it had a slow machine
+of its own; this needs root.
+
 The large data sets are loaded once, and stay in DATA (/var/tmp/rushkv-ycsb). They take about 13 GB for each server program.
 LARGE_RECORDS changes their size.
 """
@@ -29,6 +32,7 @@ import shutil
 import statistics
 import tempfile
 import time
+from collections.abc import Callable
 
 from harness import REPO, Failed, run
 
@@ -123,12 +127,24 @@ def products(data, is_loading=False):
     found = {"rushkv": (clusters.rushkv, "library")}
     if before := os.environ.get("BEFORE"):
         found["before"] = (functools.partial(clusters.rushkv, build=pathlib.Path(before).resolve()), "library")
+    if partitions := os.environ.get("PARTITIONS"):
+        variables = [f"RUSHKV__CLUSTER__PARTITIONS={partitions}"]
+        found["partitioned"] = (functools.partial(clusters.rushkv, variables=variables), "library")
     if data.nodes > 1 and clusters.program_from("ETCD"):
         # Without a limit of its own, Go collects garbage too late, and the kernel kills the process.
         variables = [*ETCD_VARIABLES, *(["GOMEMLIMIT=768MiB"] if data.is_large else [])]
         variables += ETCD_LOAD_VARIABLES if is_loading else []
         found["etcd"] = (functools.partial(clusters.etcd, variables=variables), "etcd")
+    if percent := os.environ.get("CORE_PERCENT"):
+        return {name: (limited(start, int(percent)), client) for name, (start, client) in found.items()}
     return found
+
+
+def limited(start: Callable, core_percent: int) -> Callable:
+    def start_limited(nodes: int, site: clusters.Site = clusters.LOOPBACK) -> contextlib.AbstractContextManager:
+        return clusters.with_limited_cpu(functools.partial(start, nodes, site=site), core_percent, fills=False)
+
+    return start_limited
 
 
 @contextlib.contextmanager
@@ -188,6 +204,7 @@ def measure(program, name, servers):
     columns = {
         "library": ("rushkv", "library"),
         "generated": ("rushkv", "generated"),
+        "partitioned": ("partitioned", "library"),
         "before": ("before", "library"),
         "before, generated": ("before", "generated"),
         "etcd": ("etcd", "etcd"),
@@ -226,7 +243,8 @@ def ratios(name, samples, ours, theirs):
 
 def print_ratios(results):
     pairs = [("library", "etcd"), ("generated", "etcd"), ("library", "before"), ("generated", "before, generated")]
-    pairs = [pair for pair in pairs if any(pair[1] in samples for samples in results.values())]
+    pairs += [("library", "partitioned"), ("partitioned", "etcd")]
+    pairs = [pair for pair in pairs if any(set(pair) <= set(samples) for samples in results.values())]
 
     def cell(name, samples, pair):
         return spread(ratios(name, samples, *pair), ".2f") if pair[1] in samples else ""

@@ -12,19 +12,9 @@ import (
 	"strconv"
 	"sync"
 	"time"
+
+	"github.com/rushkv/rushkv/benches/go/internal/sample"
 )
-
-// timeout is the default of RushKV's library. etcd's has none.
-const timeout = 5 * time.Second
-
-type sample struct {
-	Operations int     `json:"operations"`
-	Errors     int     `json:"errors"`
-	AnError    string  `json:"an_error"`
-	Seconds    float64 `json:"seconds"`
-	P50        float64 `json:"p50_ms"`
-	P99        float64 `json:"p99_ms"`
-}
 
 func main() {
 	name := flag.String("client", "library", "library or etcd")
@@ -50,8 +40,8 @@ func main() {
 	if work.background != nil {
 		go work.background(kv)
 	}
-	operation := func(ctx context.Context) error { return work.operation(ctx, kv, *accounts) }
-	if err := json.NewEncoder(os.Stdout).Encode(measure(operation, *threads, *duration)); err != nil {
+	operation := func(ctx context.Context, _ int) error { return work.operation(ctx, kv, *accounts) }
+	if err := json.NewEncoder(os.Stdout).Encode(sample.Take(operation, *threads, *duration)); err != nil {
 		log.Fatal(err)
 	}
 }
@@ -78,38 +68,4 @@ func load(kv store, accounts int) {
 	}
 	close(parts)
 	writers.Wait()
-}
-
-// measure lets each thread repeat an operation. One that has started may finish after the end, and that time counts.
-func measure(operation func(context.Context) error, threads int, duration time.Duration) sample {
-	var result sample
-	var latencies []time.Duration
-	var mu sync.Mutex
-	var running sync.WaitGroup
-	start := time.Now()
-	for range threads {
-		running.Go(func() {
-			for started := time.Now(); started.Sub(start) < duration; started = time.Now() {
-				ctx, cancel := context.WithTimeout(context.Background(), timeout)
-				err := operation(ctx)
-				cancel()
-				mu.Lock()
-				if err == nil {
-					latencies = append(latencies, time.Since(started))
-				} else {
-					result.Errors++
-					result.AnError = err.Error()
-				}
-				mu.Unlock()
-			}
-		})
-	}
-	running.Wait()
-	result.Operations = len(latencies)
-	result.Seconds = time.Since(start).Seconds()
-	if slices.Sort(latencies); len(latencies) > 0 {
-		result.P50 = latencies[len(latencies)/2].Seconds() * 1000
-		result.P99 = latencies[len(latencies)*99/100].Seconds() * 1000
-	}
-	return result
 }

@@ -36,6 +36,9 @@ var workloads = map[string]workload{
 	"put-two": {operation: func(ctx context.Context, kv store, accounts int) error {
 		return kv.put(ctx, "", draw(2, accounts))
 	}},
+	"put-two-ten-keys": {operation: func(ctx context.Context, kv store, _ int) error {
+		return kv.put(ctx, "", draw(2, 10))
+	}},
 	"put-two-one-tag": {operation: func(ctx context.Context, kv store, accounts int) error {
 		tag := "{" + draw(1, accounts)[0] + "}"
 		return kv.put(ctx, "", []string{tag + "a", tag + "b"})
