@@ -102,7 +102,9 @@ pub async fn under_constant_writes(seed: u64) {
             let cut = on_any(rng, async |it| it.backups().cut(false, call().deadline).await);
             match cut.await {
                 // A partition has not received its range yet. Backups try again.
-                Err(error) if error.reason == Reason::Moved && Instant::now() < end - 5 * SECOND => {}
+                Err(error) if error.reason == Reason::Moved && Instant::now() < end - 5 * SECOND => {
+                    sleep(rng.ms(1, 10)).await;
+                }
                 cut => {
                     sim().invariants.borrow().balances.check_cut(&cut.expect("a cut has starved").partitions)
                 }
