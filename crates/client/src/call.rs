@@ -176,7 +176,10 @@ impl<'a> Caller<'a> {
         loop {
             let leader = hashes.first().and_then(|hash| routes.leader_of(*hash));
             let may_spread = self.is_spread && rounds.last_error.is_none();
-            let follower = leader.as_ref().filter(|_| may_spread).and_then(|it| routes.relief(hashes[0], it));
+            let follower = match &leader {
+                Some(leader) if may_spread => routes.relief(hashes[0], leader),
+                _ => None,
+            };
             let endpoint = rounds.next(follower.or_else(|| leader.clone()), deadline).await?;
             let attempt_deadline = match kind {
                 Kind::Write => deadline,

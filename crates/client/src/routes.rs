@@ -138,7 +138,8 @@ impl Table {
         let addresses: BTreeMap<&str, &str> =
             topology.nodes.iter().map(|node| (node.name.as_str(), node.address.as_str())).collect();
         let mut routes = Vec::with_capacity(topology.partitions.len());
-        let (mut leaders, mut readers) = (BTreeMap::new(), BTreeMap::new());
+        let mut leaders = BTreeMap::new();
+        let mut readers = BTreeMap::new();
         let endpoint_of = |node: &str| pool.learn(addresses.get(node)?, &topology.cluster_id);
         for one in &topology.partitions {
             let partition = PartitionId(one.id);

@@ -127,7 +127,8 @@ impl Group {
     ) -> impl Future<Output = Option<LogId>> + use<> {
         let claim = self.claim().filter(|claim| claim.vote == vote && self.may_lead());
         let both = BTreeSet::from([self.key.replica.0, asker.0]);
-        let (confirmations, progress) = (self.confirmations.clone(), self.progress.clone());
+        let confirmations = self.confirmations.clone();
+        let progress = self.progress.clone();
         async move {
             let deadline = Instant::now() + ROUND_TIMEOUT;
             if !claim?.is_confirmed_by(&both) {

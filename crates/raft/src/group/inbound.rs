@@ -159,7 +159,8 @@ impl Group {
             }
             Request::Position(vote) => {
                 let position = self.position(route.from, vote);
-                Ok(enqueue(reserve(&self.controls, 1)?, position.map(|it| Ok(encode_position_answer(it)))))
+                let answer = position.map(|applied| Ok(encode_position_answer(applied)));
+                Ok(enqueue(reserve(&self.controls, 1)?, answer))
             }
             Request::Snapshot(request) => {
                 let (answer, answered) = oneshot::channel();

@@ -219,7 +219,8 @@ impl Group {
         let suspicion = Suspicion::restore(keyspace.get().id(), suspicion);
         let (damage, failure) = (state_machine.damage(), state_machine.failure());
         let (machine_lifetime, committed) = (state_machine.lifetime(), state_machine.commit_record());
-        let (requests, progress) = (state_machine.requests(), state_machine.progress());
+        let requests = state_machine.requests();
+        let progress = state_machine.progress();
         let doubts = store.doubts().clone();
         let config = config(key).validate().map_err(|error| open_error(error.to_string()))?;
         let outgoing = Outgoing::default();
