@@ -311,6 +311,7 @@ pub(super) fn cluster_info() -> ClusterInfo {
         bootstraps_alone: false,
         bytes_percent: Default::default(),
         calls_percent: Default::default(),
+        busy_percent: Default::default(),
         calls: None,
         name: "node1".into(),
         number: 1,

@@ -12,13 +12,14 @@ use tokio::time::Instant;
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result, excerpt, refused};
 use crate::kv::Import;
-use crate::meta::{Actor, BackupCommand, Command, Response, Restore, SplitPhase, State};
+use crate::meta::{Actor, BackupCommand, Command, Response, Restore, Setting, SplitPhase, State};
 use crate::proto::v1::PartitionState;
 use crate::replicas::Local;
 use crate::request::Deadline;
 use crate::router::Router;
 use crate::runtime::unix_ms;
 use crate::types::PartitionId;
+use crate::version::VERSION_5;
 use crate::view::clock::revision_by_clock;
 use crate::view::{ClusterView, why_closed};
 use rushkv_protocol::write::effect::revision_after_loss;
@@ -44,13 +45,16 @@ pub struct Cut {
 pub struct Backups {
     view: Arc<ClusterView>,
     router: Arc<Router>,
+    /// The number of replicas for which this node has memory.
+    replicas_max: u32,
     /// When this node has last recorded each reader, and whether that started a copy.
     readers: Mutex<BTreeMap<(Reader, bool), Instant>>,
 }
 
 impl Backups {
     pub(crate) fn new(local: &Local, router: Arc<Router>) -> Backups {
-        Backups { view: local.view.clone(), router, readers: Mutex::default() }
+        let replicas_max = local.replicas.memory.replicas_max;
+        Backups { view: local.view.clone(), router, replicas_max, readers: Mutex::default() }
     }
 
     /// Returns once the audit log names the reader of a cut or a copy. The reader chooses its position, so a read that
@@ -129,11 +133,12 @@ impl Backups {
         Ok(cut)
     }
 
-    /// Returns once all partitions are closed, and contain nothing but imports.
+    /// Returns once all partitions are closed, and contain nothing but imports. There are then enough of them for `data_bytes`.
     pub async fn begin_restore(
         &self,
         restore: Restore,
         revision_max: u64,
+        data_bytes: u64,
         by: &Actor,
         deadline: Deadline,
     ) -> Result<Cut> {
@@ -157,7 +162,21 @@ impl Backups {
             self.change(BackupCommand::AbortRestore(restore.id), "restore aborted", by, deadline).await?;
             return Err(error);
         }
-        Ok(cut)
+        let Some(partitions) = self.partitions_to_create(&cut, data_bytes) else { return Ok(cut) };
+        let divide = BackupCommand::Divide { id: restore.id, partitions };
+        self.change(divide, &format!("restore into {partitions} partitions"), by, deadline).await
+    }
+
+    /// Returns the number of partitions for a restore, if the closed cluster should and can get more. Otherwise, the partitions
+    /// would split after the restore, and copy the data once more for each doubling.
+    fn partitions_to_create(&self, closed: &Cut, data_bytes: u64) -> Option<u32> {
+        let state = &closed.metadata;
+        let is_possible = state.version >= VERSION_5 && closed.partitions.iter().all(|it| it.key_count == 0);
+        let is_automatic = state.setting(Setting::Partitions) == Some(0);
+        // This node may get a replica of each.
+        let count_max = 1 << self.replicas_max.max(1).ilog2();
+        let count = state.partitions_needed(data_bytes).min(count_max);
+        (is_possible && is_automatic && count as usize > state.partitions.len()).then_some(count)
     }
 
     /// Answers `Backup.ClearPartition`. Returns where the next call starts.

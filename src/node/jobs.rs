@@ -11,12 +11,14 @@
 
 use std::future::ready;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use prometheus::Registry;
 use tokio::time::Instant;
 
 use super::Node;
+use super::busy::Busy;
 use crate::cluster::gauges::{Gauges, Sources};
 use crate::cluster::healing::{self, Healer};
 use crate::cluster::lost_state::{doubts, outdated, standing, witness};
@@ -160,7 +162,7 @@ fn check(replicas: &Replicas, status: &ClusterStatus) {
     status.update_problems();
 }
 
-/// Updates the gauges, the rates of `top` and the rate of copies: once now, and then in each step of the result.
+/// Updates the gauges, the rates of `top`, the rate of copies and the busy time: once now, and then in each step of the result.
 fn measure(node: &Node, mut gauges: Gauges, pulse: Pulse) -> impl Future<Output = Ending> + use<> {
     let sources = Sources {
         view: node.view.clone(),
@@ -171,7 +173,9 @@ fn measure(node: &Node, mut gauges: Gauges, pulse: Pulse) -> impl Future<Output 
         quotas: node.quotas.clone(),
     };
     let top = node.top.clone();
+    let mut busy = Busy::new(tokio::runtime::Handle::current().metrics());
     let mut update = move |engine| {
+        sources.status.busy_percent.store(busy.update(), Ordering::Relaxed);
         sources.throttle.update_copy_rate();
         top.tick();
         gauges.set(&sources, engine);

@@ -4,6 +4,7 @@
 //! member, and opens the replicas that group 0 assigns to it. If it contains an unfinished bootstrap, the node resumes
 //! the bootstrap. If it is empty, the node creates a single-node cluster, or contacts its peers (`cluster/membership/bootstrap/`).
 
+mod busy;
 pub(crate) mod jobs;
 mod recover;
 mod requests;

@@ -187,6 +187,13 @@ pub const PARTITION_UNBALANCED: Kind = Kind {
     fix: "spread the keys or calls over more tags; rushkvctl top shows the busiest keys",
 };
 
+pub const LEADER_BUSY: Kind = Kind {
+    reason: "LEADER_BUSY",
+    severity: Severity::Notice,
+    title: "{nodes} limits the cluster, while other nodes lead nothing",
+    fix: "raise the number of partitions with rushkvctl cluster set",
+};
+
 pub const ZONE_LOSS_NOT_TOLERATED: Kind = Kind {
     reason: "ZONE_LOSS_NOT_TOLERATED",
     severity: Severity::Notice,

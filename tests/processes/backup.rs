@@ -268,6 +268,34 @@ async fn a_restore_starts_again_after_a_recovery() {
     assert_eq!(ok(new.cli(&["scan", "--keys-only"])), "saved\n");
 }
 
+/// A real backup of this size would take minutes, so the size is announced by a restore that the tool then replaces.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_first_creates_the_partitions_that_its_data_needs() {
+    let dir = tempfile::tempdir().unwrap();
+    let (target, old) = (&path(&dir, "target"), Site::start());
+    old.fill("key", 20).await;
+    old.json(&["backup", "create", target]);
+
+    for (setting, expected) in [("auto", 4), ("1", 1)] {
+        let new = Site::start();
+        ok(new.ctl(&["cluster", "set", &format!("partitions={setting}")]));
+        let restore = v1::Restore { id: 1, point: "a large point".into(), ..Default::default() };
+        let begin =
+            v1::BeginRestoreRequest { restore: Some(restore), data_bytes: 9 << 30, ..Default::default() };
+        let closed = new.client().begin_restore(begin).await.unwrap().cluster.unwrap();
+        assert_eq!(closed.partitions.len(), expected);
+
+        new.json(&["restore", target, "--replace"]);
+        assert_eq!(ok(new.cli(&["scan"])), ok(old.cli(&["scan"])));
+        for number in 0..20 {
+            let key = format!("key{number:03}");
+            assert!(new.client().get(key.clone()).await.unwrap().is_some(), "{key}");
+            new.client().write(Write::put(key, "new")).await.unwrap();
+        }
+        assert_eq!(new.json(&["cluster", "info"])["partitions_healthy"], expected);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_can_be_replaced_by_a_salvage() {
     let dir = tempfile::tempdir().unwrap();

@@ -1421,7 +1421,10 @@ type BeginRestoreRequest struct {
 	// The highest known revision of the old cluster.
 	RevisionMax uint64 `protobuf:"varint,2,opt,name=revision_max,json=revisionMax,proto3" json:"revision_max,omitempty"`
 	// Only check that the cluster has no keys, or is being restored.
-	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// The size of the keys and values to restore. If the number of partitions is automatic, the cluster first creates as many as
+	// they need.
+	DataBytes     uint64 `protobuf:"varint,4,opt,name=data_bytes,json=dataBytes,proto3" json:"data_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1475,6 +1478,13 @@ func (x *BeginRestoreRequest) GetDryRun() bool {
 		return x.DryRun
 	}
 	return false
+}
+
+func (x *BeginRestoreRequest) GetDataBytes() uint64 {
+	if x != nil {
+		return x.DataBytes
+	}
+	return 0
 }
 
 type BeginRestoreResponse struct {
@@ -2091,11 +2101,13 @@ const file_rushkv_v1_backup_proto_rawDesc = "" +
 	"\rpoint_unix_ms\x18\x04 \x01(\x04R\vpointUnixMs\x123\n" +
 	"\x16expired_before_unix_ms\x18\x05 \x01(\x04R\x13expiredBeforeUnixMs\x12\x1f\n" +
 	"\vlosses_hash\x18\x06 \x01(\x06R\n" +
-	"lossesHash\"\x7f\n" +
+	"lossesHash\"\x9e\x01\n" +
 	"\x13BeginRestoreRequest\x12,\n" +
 	"\arestore\x18\x01 \x01(\v2\x12.rushkv.v1.RestoreR\arestore\x12!\n" +
 	"\frevision_max\x18\x02 \x01(\x04R\vrevisionMax\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\x99\x01\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12\x1d\n" +
+	"\n" +
+	"data_bytes\x18\x04 \x01(\x04R\tdataBytes\"\x99\x01\n" +
 	"\x14BeginRestoreResponse\x12,\n" +
 	"\arestore\x18\x01 \x01(\v2\x12.rushkv.v1.RestoreR\arestore\x12(\n" +
 	"\acluster\x18\x02 \x01(\v2\x0e.rushkv.v1.CutR\acluster\x12)\n" +

@@ -991,8 +991,10 @@ type Node struct {
 	DiskReserveBytes uint64 `protobuf:"varint,24,opt,name=disk_reserve_bytes,json=diskReserveBytes,proto3" json:"disk_reserve_bytes,omitempty"`
 	// Whether the node's configuration would make it create a cluster of its own if it started on an empty disk.
 	BootstrapsAlone bool `protobuf:"varint,25,opt,name=bootstraps_alone,json=bootstrapsAlone,proto3" json:"bootstraps_alone,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The share of the time in which the node's threads for calls were at work, over about the last minute.
+	BusyPercent   uint32 `protobuf:"varint,26,opt,name=busy_percent,json=busyPercent,proto3" json:"busy_percent,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Node) Reset() {
@@ -1198,6 +1200,13 @@ func (x *Node) GetBootstrapsAlone() bool {
 		return x.BootstrapsAlone
 	}
 	return false
+}
+
+func (x *Node) GetBusyPercent() uint32 {
+	if x != nil {
+		return x.BusyPercent
+	}
+	return 0
 }
 
 // The reads and writes that clients have sent to a node since its start, without scans and watches.
@@ -2035,7 +2044,7 @@ const file_rushkv_v1_cluster_proto_rawDesc = "" +
 	"partitions\x12/\n" +
 	"\bseverity\x18\x06 \x01(\x0e2\x13.rushkv.v1.SeverityR\bseverity\x12\x14\n" +
 	"\x05title\x18\a \x01(\tR\x05title\x12\x10\n" +
-	"\x03fix\x18\b \x01(\tR\x03fix\"\xa9\a\n" +
+	"\x03fix\x18\b \x01(\tR\x03fix\"\xcc\a\n" +
 	"\x04Node\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x18\n" +
@@ -2063,7 +2072,8 @@ const file_rushkv_v1_cluster_proto_rawDesc = "" +
 	"\rbytes_percent\x18\x16 \x01(\rR\fbytesPercent\x12#\n" +
 	"\rcalls_percent\x18\x17 \x01(\rR\fcallsPercent\x12,\n" +
 	"\x12disk_reserve_bytes\x18\x18 \x01(\x04R\x10diskReserveBytes\x12)\n" +
-	"\x10bootstraps_alone\x18\x19 \x01(\bR\x0fbootstrapsAlone\"r\n" +
+	"\x10bootstraps_alone\x18\x19 \x01(\bR\x0fbootstrapsAlone\x12!\n" +
+	"\fbusy_percent\x18\x1a \x01(\rR\vbusyPercent\"r\n" +
 	"\fCallCounters\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\x04R\x05total\x12\x16\n" +
 	"\x06failed\x18\x02 \x01(\x04R\x06failed\x12\x1b\n" +

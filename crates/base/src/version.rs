@@ -8,7 +8,10 @@ pub const VERSION_3: u32 = 3;
 /// Followers serve linearizable reads.
 pub const VERSION_4: u32 = 4;
 
+/// A restore creates the partitions that its data needs, and transactions form convoys.
+pub const VERSION_5: u32 = 5;
+
 /// Returns the newest cluster version that this program supports.
 pub fn supported_version() -> u32 {
-    VERSION_4
+    VERSION_5
 }

@@ -356,6 +356,7 @@ impl State {
             security: None,
             bytes_percent: 100,
             calls_percent: 100,
+            busy_percent: 0,
             is_unoptimised: false,
         }
     }

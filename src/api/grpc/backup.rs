@@ -108,14 +108,16 @@ impl Backup for NodeService {
         request: Request<v1::BeginRestoreRequest>,
     ) -> RpcResult<v1::BeginRestoreResponse> {
         let (limit, by, backups) = (Clock::of(&request).unary(), restorer(&request)?, &self.node.backups);
-        let v1::BeginRestoreRequest { restore, revision_max, dry_run } = request.into_inner();
+        let v1::BeginRestoreRequest { restore, revision_max, dry_run, data_bytes } = request.into_inner();
         let begun = match dry_run {
             true => {
                 limit.read(async { tokio::try_join!(backups.check_restore(limit.node), self.room()) }).await
             }
             false => {
                 let restore = restore_from_wire(restore.unwrap_or_default());
-                let cut = limit.write(backups.begin_restore(restore, revision_max, &by, limit.node)).await;
+                let cut = limit
+                    .write(backups.begin_restore(restore, revision_max, data_bytes, &by, limit.node))
+                    .await;
                 cut.map(|cut| (cut, Vec::new()))
             }
         };

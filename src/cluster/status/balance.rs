@@ -11,6 +11,10 @@ const FACTOR: f64 = 4.0;
 const BYTES_MIN: u64 = 256 << 20;
 const CALLS_PER_SECOND_MIN: u64 = 1000;
 
+/// A leader is the limit if it is at least this busy, and a node that leads nothing is less busy by the second figure.
+const BUSY_PERCENT_MIN: u32 = 75;
+const SPARE_PERCENT_MIN: u32 = 15;
+
 pub(super) fn set_shares(nodes: &mut [Node], partitions: &[Partition]) {
     let percent = |part: u64, total: u64| (100.0 * part as f64 / total.max(1) as f64).round() as u32;
     let bytes = partitions.iter().map(|it| it.data_bytes * it.replicas.len() as u64).sum();
@@ -43,9 +47,51 @@ pub(super) fn outlier(partitions: &[Partition]) -> Option<v1::Problem> {
     found.filter(|_| partitions.iter().all(|it| !it.leader.is_empty()))
 }
 
+/// Returns a problem if more partitions would let other nodes take work from a busy leader. A split can't be undone, so that is the
+/// operator's decision.
+pub(super) fn busy_leader(nodes: &[Node], partitions: &[Partition]) -> Option<v1::Problem> {
+    let active = || nodes.iter().filter(|node| node.is_reachable && node.state() == v1::NodeState::Active);
+    let leader = active().filter(|node| node.leader_count > 0).max_by_key(|node| node.busy_percent)?;
+    let spare = active().filter(|node| node.leader_count == 0).min_by_key(|node| node.busy_percent)?;
+    let wanted = active().count().next_power_of_two();
+    let is_limit = leader.busy_percent >= BUSY_PERCENT_MIN.max(spare.busy_percent + SPARE_PERCENT_MIN);
+    (is_limit && partitions.len() < active().count()).then(|| {
+        let message = format!(
+            "{} was busy for {} % of the last minute, and {}, which leads no partition, for {} %",
+            leader.name, leader.busy_percent, spare.name, spare.busy_percent
+        );
+        let fix = format!(
+            "if this is your usual load, run rushkvctl cluster set partitions={wanted}; this can't be undone, and slows down \
+             transactions across tags; see docs/operations/nodes.md"
+        );
+        Problem::new(kinds::LEADER_BUSY, message).with_fix(fix).report(&[&leader.name], 0)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn more_partitions_are_suggested_only_if_another_node_could_take_work() {
+        let fix = |nodes: &[(u32, u32)]| {
+            let node = |&(leader_count, busy_percent)| Node {
+                leader_count,
+                busy_percent,
+                is_reachable: true,
+                state: v1::NodeState::Active.into(),
+                ..Node::default()
+            };
+            let partitions = vec![Partition::default(); nodes.iter().map(|node| node.0 as usize).sum()];
+            busy_leader(&Vec::from_iter(nodes.iter().map(node)), &partitions).map(|problem| problem.fix)
+        };
+        assert!(fix(&[(1, 95), (0, 60), (0, 90)]).unwrap().contains("cluster set partitions=4;"));
+        assert_eq!(fix(&[(1, 70), (0, 10), (0, 10)]), None);
+        assert_eq!(fix(&[(1, 95), (0, 90), (0, 90)]), None, "all nodes are at their limit");
+        assert_eq!(fix(&[(1, 10), (0, 95), (0, 10)]), None, "the leader has time left");
+        assert_eq!(fix(&[(1, 95)]), None);
+        assert_eq!(fix(&[(3, 95), (1, 30), (0, 30)]), None, "the leaders are about to be balanced");
+    }
 
     #[test]
     fn only_a_partition_with_far_more_than_its_range_stands_out() {

@@ -14,7 +14,7 @@ mod slow_majority;
 mod tracker;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -97,6 +97,8 @@ pub struct ClusterStatus {
     /// Whether the node has finished its start, and whether it is about to stop.
     has_started: AtomicBool,
     pub(crate) is_stopping: AtomicBool,
+    /// See [`v1::Node::busy_percent`]. The job for the gauges sets this.
+    pub(crate) busy_percent: AtomicU32,
 }
 
 impl ClusterStatus {
@@ -123,6 +125,7 @@ impl ClusterStatus {
             port_metrics: OnceLock::new(),
             has_started: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
+            busy_percent: AtomicU32::new(0),
         })
     }
 
@@ -215,6 +218,7 @@ impl ClusterStatus {
         }
         problems.extend(self.slow_partitions(&partitions));
         problems.extend(balance::outlier(&partitions));
+        problems.extend(balance::busy_leader(&nodes, &partitions).filter(|_| !state.is_splitting()));
         problems.extend(backups::overdue(&state.backups, unix_ms()).into_iter().filter(|_| !is_excluded));
         let zones = state.critical_zones().into_iter().filter(|_| !is_excluded);
         problems.extend(zones.map(|loss| Problem::new(kinds::ZONE_LOSS_NOT_TOLERATED, loss).report(&[], 0)));
@@ -311,6 +315,7 @@ impl ClusterStatus {
         info.engine_disk_bytes = self.replicas.store.engine().sizes().map_or(0, |sizes| sizes.disk_bytes);
         info.wal_bytes = self.replicas.wal.disk_bytes();
         info.calls = self.port_metrics.get().map(|metrics| metrics.client_calls());
+        info.busy_percent = self.busy_percent.load(Ordering::Relaxed);
         info.bootstraps_alone = self.bootstraps_alone;
         info.security = Some(self.security.describe());
         // A partition that a split is filling has no route yet, but needs healing like any other.

@@ -2153,6 +2153,9 @@ pub struct Node {
     /// Whether the node's configuration would make it create a cluster of its own if it started on an empty disk.
     #[prost(bool, tag = "25")]
     pub bootstraps_alone: bool,
+    /// The share of the time in which the node's threads for calls were at work, over about the last minute.
+    #[prost(uint32, tag = "26")]
+    pub busy_percent: u32,
 }
 /// The reads and writes that clients have sent to a node since its start, without scans and watches.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7019,6 +7022,10 @@ pub struct BeginRestoreRequest {
     /// Only check that the cluster has no keys, or is being restored.
     #[prost(bool, tag = "3")]
     pub dry_run: bool,
+    /// The size of the keys and values to restore. If the number of partitions is automatic, the cluster first creates as many as
+    /// they need.
+    #[prost(uint64, tag = "4")]
+    pub data_bytes: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BeginRestoreResponse {

@@ -101,6 +101,12 @@ pub enum BackupCommand {
     },
     /// Removes a target that the operator has given up, so that it no longer counts as overdue or failing.
     Forget(u32),
+    /// Raises the number of partitions for the restore with this id, without copying anything. Its proposer has found all
+    /// partitions closed and empty.
+    Divide {
+        id: u64,
+        partitions: u32,
+    },
 }
 
 impl VerifiedPoint {
@@ -272,7 +278,10 @@ impl State {
                 self.begin_restore(restore, revision_base)?
             }
             BackupCommand::AbortRestore(id) if running == Some(id) => self.set_restore(None),
-            BackupCommand::AbortRestore(_) => {}
+            BackupCommand::Divide { id, partitions } if running == Some(id) => {
+                self.divide_empty(partitions)?
+            }
+            BackupCommand::AbortRestore(_) | BackupCommand::Divide { .. } => {}
             BackupCommand::FinishRestore { id, ancestors, users, revocations, quotas, settings }
                 if running == Some(id) =>
             {

@@ -15,6 +15,7 @@ use super::audit::{self, Actor, AuditEntry};
 use super::backups::{BackupCommand, Finding};
 use super::command::{Command, CreateCluster, Join};
 use super::declared::LastDeclared;
+use super::settings::Setting;
 use super::state::{JoinTarget, Member};
 use super::users::{ANONYMOUS, QuotaUpdate, User, UserChange, UserUpdate};
 use crate::access::{Action, Rules};
@@ -130,6 +131,7 @@ fn check_backup(command: &BackupCommand) -> Result<(), String> {
             }
             check_length("the problem", problem, BACKUP_TEXT_BYTES_MAX)
         }
+        BackupCommand::Divide { partitions, .. } => Setting::Partitions.check((*partitions).into()).map(drop),
         BackupCommand::AbortRestore(_) | BackupCommand::Forget(_) => Ok(()),
     }
 }

@@ -212,28 +212,53 @@ impl State {
 
     fn begin_split(&mut self, parent: PartitionId, generation: u64, bytes: u64) -> Result<(), String> {
         let route = self.to_split().into_iter().find(|route| route.partition == parent);
-        let Some(Route { first, last, .. }) =
-            route.filter(|_| self.partitions[&parent].generation == generation)
-        else {
+        let Some(route) = route.filter(|_| self.partitions[&parent].generation == generation) else {
             return Ok(());
         };
         self.check_not_paused()?;
         if self.sealed.is_some() || self.backups.is_closed() {
             return Err("the cluster is being dissolved or restored".into());
         }
-        let nodes: Vec<NodeId> =
-            self.partitions[&parent].replicas.iter().map(|replica| replica.node()).collect();
-        let child = self.next_partition;
-        self.partitions.insert(
-            child,
-            Partition { is_serving: false, ..Partition::new(first.midpoint(last) + 1, &nodes) },
-        );
-        self.splits.insert(parent, Split { child, last, bytes, phase: SplitPhase::Copying });
-        self.next_partition.0 += 1;
+        let child = self.add_child(&route, false);
+        self.splits.insert(parent, Split { child, last: route.last, bytes, phase: SplitPhase::Copying });
         self.epoch.0 += 1;
+        Ok(())
+    }
+
+    /// Halves partitions without records until there are `count`. The new ones need no copy, so they are created where they belong.
+    pub(super) fn divide_empty(&mut self, count: u32) -> Result<(), String> {
+        if count as usize <= self.partitions.len() {
+            return Ok(());
+        }
+        self.want_partitions(count.max(self.partitions_wanted).into())?;
+        let first_child = self.next_partition;
+        self.partitions.values_mut().for_each(|partition| partition.generation += 1);
+        while let wide @ [_, ..] = &self.to_split()[..] {
+            for route in wide {
+                self.add_child(route, true);
+            }
+        }
+        let placement = self.balanced_placement();
+        for (id, child) in self.partitions.range_mut(first_child..) {
+            if let Some(nodes) = placement.get(id) {
+                *child = Partition::new(child.first, nodes);
+            }
+        }
+        self.move_to(&placement);
+        Ok(())
+    }
+
+    /// Adds a partition for the upper half of a range, on the nodes that hold the range now.
+    fn add_child(&mut self, parent: &Route, is_serving: bool) -> PartitionId {
+        let replicas = &self.partitions[&parent.partition].replicas;
+        let nodes: Vec<NodeId> = replicas.iter().map(|replica| replica.node()).collect();
+        let child = self.next_partition;
+        let first = parent.first.midpoint(parent.last) + 1;
+        self.partitions.insert(child, Partition { is_serving, ..Partition::new(first, &nodes) });
+        self.next_partition.0 += 1;
         // The earlier placement lacks the child.
         (self.undo, self.was_split) = (None, true);
-        Ok(())
+        child
     }
 
     /// A replica that has survived may be from before any split, so each partition looks for records of others.

@@ -16,6 +16,7 @@ impl Command {
     pub fn needed_version(&self) -> u32 {
         match self {
             Command::Backup(super::BackupCommand::Forget(_)) => rushkv_base::version::VERSION_3,
+            Command::Backup(super::BackupCommand::Divide { .. }) => rushkv_base::version::VERSION_5,
             Command::CreateCluster(_)
             | Command::PartitionCreated(_)
             | Command::UpdateMember { .. }

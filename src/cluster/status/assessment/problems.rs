@@ -7,9 +7,10 @@ use crate::problem::kinds::{self, Kind};
 use crate::proto::v1;
 
 /// Problems that do not affect availability. Scripts must not wait for an operator to solve them.
-const HARMLESS: [Kind; 9] = [
+const HARMLESS: [Kind; 10] = [
     kinds::BACKUP_OVERDUE,
     kinds::CLOCKS_DIFFER,
+    kinds::LEADER_BUSY,
     kinds::PARTITION_UNBALANCED,
     kinds::NODE_DRAINED,
     kinds::NOT_SECURED,

@@ -140,6 +140,7 @@ pub async fn restore(seed: u64) {
             .begin_restore(
                 Restore { id: 1, point: "p".into(), ..Restore::default() },
                 1 << 30,
+                0,
                 &Actor::local(0),
                 deadline,
             )
@@ -217,7 +218,7 @@ pub async fn restore_ends_as_it_begins() {
     let race = async |it: Process, deadline| {
         let (backups, by) = (it.backups(), Actor::local(0));
         let restore = Restore { id: 1, point: "p".into(), ..Restore::default() };
-        let mut first = Box::pin(backups.begin_restore(restore, 0, &by, deadline));
+        let mut first = Box::pin(backups.begin_restore(restore, 0, 0, &by, deadline));
         // The first caller continues only until its command has taken effect.
         while it.view.metadata()?.backups.restore.is_none() {
             let polled = futures_util::poll!(&mut first);

@@ -68,6 +68,7 @@ fn other_commands() -> Vec<Command> {
             declared: last_declared(),
         },
         Command::Backup(BackupCommand::Forget(1)),
+        Command::Backup(BackupCommand::Divide { id: 1, partitions: 2 }),
     ]
 }
 

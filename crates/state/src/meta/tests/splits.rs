@@ -117,3 +117,33 @@ fn members_that_all_hold_all_data_need_one_partition_once_followers_serve_reads(
         "it never falls"
     );
 }
+
+#[test]
+fn a_restore_divides_its_partitions_in_one_step() {
+    let mut state =
+        State { version: rushkv_base::version::VERSION_5, ..new_cluster(&["a", "b", "c", "d", "e"]) };
+    let divide = |id, partitions| Command::Backup(BackupCommand::Divide { id, partitions });
+    let open = state.clone();
+    apply(&mut state, divide(1, 64)).unwrap();
+    assert_eq!(state, open, "an open cluster may have keys");
+
+    let restore = Restore { id: 1, point: "p".into(), ..Restore::default() };
+    apply(&mut state, Command::Backup(BackupCommand::BeginRestore { restore, revision_base: 0 })).unwrap();
+    let closed = state.clone();
+    apply(&mut state, divide(2, 64)).unwrap();
+    assert_eq!(state, closed, "another restore may have imported keys");
+
+    apply(&mut state, divide(1, 64)).unwrap();
+    let routing = state.routing().unwrap();
+    assert!(routing.routes().iter().all(|route| route.last - route.first == u64::MAX / 64));
+    assert!(state.partitions.len() == 64 && !state.is_splitting());
+    // The old partitions have to log their smaller ranges.
+    assert!(closed.partitions.iter().all(|(id, old)| state.partitions[id].generation > old.generation));
+    for number in state.members.keys() {
+        let led = state.partitions.values().filter(|it| it.replicas[0].node() == *number).count();
+        assert!((12..=13).contains(&led), "{number} leads {led} partitions");
+    }
+    let divided = state.clone();
+    apply(&mut state, divide(1, 64)).unwrap();
+    assert_eq!(state, divided, "the command was repeated");
+}

@@ -13,7 +13,7 @@ use crate::backup::catalog::Catalog;
 use crate::backup::format::Frame;
 use crate::backup::names::PointName;
 use crate::backup::timeline::Dated;
-use crate::backup::{Result, key_count, patiently, random, refused, verify};
+use crate::backup::{Result, data_bytes, key_count, patiently, random, refused, verify};
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Fault, Printer, text};
 
@@ -155,6 +155,7 @@ async fn fill(
         restore: Some(restore.clone()),
         revision_max: revisions.max().unwrap_or(0),
         dry_run: false,
+        data_bytes: data_bytes(replay.cut()),
     };
     let describe = async || {
         Result::Ok(patiently(|| client.begin_restore(begin.clone())).await?.cluster.unwrap_or_default())
