@@ -53,6 +53,10 @@ pub(super) type ProposalGate = Arc<RwLock<()>>;
 /// A group with a single replica does not wait at all, because its log and state machine do their own batching.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(5);
 
+/// A batch with this many commands does not wait for the previous one. Its fixed cost is small, and the cores would otherwise be idle
+/// during each fsync.
+const FULL_BATCH: usize = 96;
+
 /// How long procedures wait for the earlier proposals to be applied. After that, the leader has probably lost its majority.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -161,7 +165,7 @@ impl Proposer {
                 }
             });
             let is_alone = has_one_replica(&raft_metrics.borrow_watched());
-            if is_alone || timeout(BATCH_DELAY_MAX, &mut answering).await.is_err() {
+            if is_alone || !wait_for_answers(&mut answering, &mut queue, &mut batch).await {
                 unanswered = Some(runtime::spawn(answering));
             }
         }
@@ -285,6 +289,32 @@ impl Proposer {
             Err(ReadError::NotLeader { leader }) => Err(ProposeError::NotLeader { leader }),
             Err(_) => Err(ProposeError::NotLeader { leader: None }),
         }
+    }
+}
+
+/// Collects the next batch while the last one is answered. Returns false if the next one should not wait for that any longer.
+async fn wait_for_answers(
+    answering: &mut (impl Future<Output = ()> + Unpin),
+    queue: &mut mpsc::Receiver<Proposal>,
+    next: &mut Vec<Proposal>,
+) -> bool {
+    let fill = async {
+        // Procedures and what waits for a lock can only go after the answers.
+        let mut is_plain = next.is_empty();
+        while is_plain && next.len() < FULL_BATCH {
+            let known = next.len();
+            is_plain = queue.recv_many(next, PROPOSALS_PER_MESSAGE).await > 0
+                && next[known..].iter().all(|one| one.procedure.is_none());
+        }
+        if !is_plain {
+            std::future::pending::<()>().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = answering => true,
+        () = fill => false,
+        () = sleep(BATCH_DELAY_MAX) => false,
     }
 }
 

@@ -562,6 +562,9 @@ impl Group {
             if metrics.changed().await.is_err() {
                 return error("the consensus core has stopped".into());
             }
+            if metrics.borrow_watched().running_state.is_ok() {
+                sleep(FAILURE_CHECK_PAUSE).await;
+            }
         }
     }
 
@@ -610,6 +613,9 @@ impl Group {
 /// blocked in the storage engine. The timeout therefore exceeds the stall limit for engine writes, after which the
 /// process is terminated (`crates/storage/src/stall_detection.rs`).
 const SNAPSHOT_RECORD_TIMEOUT: Duration = Duration::from_mins(11);
+
+/// The core publishes its metrics in each turn. Without this pause, the tasks that wait for its failure would run as often.
+const FAILURE_CHECK_PAUSE: Duration = Duration::from_millis(20);
 
 /// Interval at which [`Group::wait_for_proposals`] checks for unanswered proposals. The interval is short because a
 /// shutdown has to wait for these proposals.

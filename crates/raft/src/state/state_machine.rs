@@ -51,9 +51,9 @@ const WRITTEN_BYTES_MAX: usize = 4 * 1024 * 1024;
 const AMPLIFIED_BYTES_MIN: usize = 512 * 1024;
 
 /// Batches up to this size are applied directly on the current thread, if the engine is ready. Otherwise, the thread's
-/// other tasks are first moved to another thread, which slows them down. Without this move, three nodes served
-/// 1.22 times as many puts (measured with a limit of 256 KiB).
-const INLINE_BYTES_MAX: usize = 64 * 1024;
+/// other tasks are first moved to another thread, which slows them down. The limit covers the batch of a few hundred
+/// clients with values of 1 KB.
+const INLINE_BYTES_MAX: usize = 256 * 1024;
 
 /// If a batch has read more records than this from the engine, the next one is not applied directly either. To move the tasks for each
 /// read instead would start hundreds of threads: the read ends before the woken thread runs, so the next read finds no idle one.

@@ -15,8 +15,12 @@ use super::{Change, Detail, Effect, Replaced, Value, Written};
 /// all other watchers need.
 pub(super) const INLINE_BYTES_MAX: usize = 16 * 1024;
 
+/// A chunk of this size ends with its revision. The allocator reuses such small blocks, while a buffer that grows with each batch
+/// costs copies and page faults.
+const CHUNK_BYTES: usize = 8 * 1024;
+
 /// The size up to which a writer keeps its buffer between chunks.
-const BUFFER_BYTES: usize = 4096;
+const BUFFER_BYTES: usize = 2 * CHUNK_BYTES;
 
 const PUT: u64 = 0;
 const TOUCH: u64 = 1;
@@ -52,11 +56,18 @@ pub(super) struct ChunkWriter {
     last: u64,
     data: Vec<u8>,
     large: Vec<Option<Arc<Bytes>>>,
+    complete: Vec<Complete>,
 }
+
+/// A chunk, and the only strong references to its large values.
+pub(super) type Complete = (Chunk, Vec<Arc<Bytes>>);
 
 impl ChunkWriter {
     /// Only a large value may be omitted.
     pub fn push(&mut self, change: &Change<impl AsRef<[u8]>>) {
+        if self.data.len() >= CHUNK_BYTES && change.revision != self.last {
+            self.end_chunk();
+        }
         let kind = match change.effect {
             Effect::Put(_) => PUT,
             Effect::Touch(_) => TOUCH,
@@ -102,17 +113,22 @@ impl ChunkWriter {
         }
     }
 
-    /// Returns the changes so far, if there are any, and the only strong references to their large values.
-    pub fn take(&mut self) -> Option<(Chunk, Vec<Arc<Bytes>>)> {
+    /// Returns the changes so far.
+    pub fn take(&mut self) -> Vec<Complete> {
+        self.end_chunk();
+        std::mem::take(&mut self.complete)
+    }
+
+    fn end_chunk(&mut self) {
         if self.data.is_empty() {
-            return None;
+            return;
         }
         let downgrade = |value: &Option<Arc<Bytes>>| value.as_ref().map(Arc::downgrade).unwrap_or_default();
         let large = self.large.iter().map(downgrade).collect();
         let chunk = Chunk { last: self.last, created: Instant::now(), data: self.data[..].into(), large };
         self.data.clear();
         self.data.shrink_to(BUFFER_BYTES);
-        Some((chunk, self.large.drain(..).flatten().collect()))
+        self.complete.push((chunk, self.large.drain(..).flatten().collect()));
     }
 }
 

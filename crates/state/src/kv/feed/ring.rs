@@ -12,7 +12,7 @@ use rushkv_base::runtime::injected;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::chunk::{Chunk, ChunkWriter};
+use super::chunk::{Chunk, ChunkWriter, Complete};
 use super::{Batch, Change, Detail, Read, Stop};
 use crate::kv::Keys;
 
@@ -220,12 +220,12 @@ impl Ring {
     }
 
     pub(super) fn append(&self, changes: &mut ChunkWriter, revision: u64) {
-        let (chunk, large) = changes.take().unzip();
+        let (chunks, large): (Vec<Chunk>, Vec<_>) = changes.take().into_iter().unzip();
         let mut state = self.state.lock();
         state.newest = revision;
         state.waiters.retain(|waiter| {
             let Some(waiter) = waiter.upgrade() else { return false };
-            let mut changes = chunk.iter().flat_map(Chunk::changes);
+            let mut changes = chunks.iter().flat_map(Chunk::changes);
             let is_changed = changes.any(|packed| contains(&waiter.ranges, packed.change.key));
             match is_changed {
                 true => waiter.changed.notify_one(),
@@ -233,12 +233,12 @@ impl Ring {
             }
             !is_changed
         });
-        if let Some(chunk) = chunk {
+        for chunk in chunks {
             state.count(&chunk, &self.memory);
             state.chunks.push_back(chunk);
         }
         drop(state);
-        self.memory.make_room(large.unwrap_or_default());
+        self.memory.make_room(large.concat());
     }
 
     /// Returns the changes in `ranges`, which are sorted and disjoint, after one revision and up to another. A batch
@@ -312,27 +312,30 @@ impl Drop for Ring {
 #[derive(Debug, Default)]
 pub struct Backfill {
     floor: u64,
-    chunks: VecDeque<(Chunk, Vec<Arc<Bytes>>)>,
+    chunks: VecDeque<Complete>,
+    bytes: usize,
 }
 
 impl Backfill {
     /// Starts to collect the changes after `floor`.
     pub fn after(floor: u64) -> Backfill {
-        Backfill { floor, chunks: VecDeque::new() }
+        Backfill { floor, ..Backfill::default() }
     }
 
     /// Adds whole revisions. The other node may have more memory, so this can evict earlier ones.
     pub fn push(&mut self, changes: &[Change], memory: &FeedMemory) {
         let mut writer = ChunkWriter::default();
         changes.iter().for_each(|change| writer.push(change));
-        self.chunks.extend(writer.take());
-        let size = |(chunk, large): &(Chunk, Vec<Arc<Bytes>>)| {
-            chunk.bytes() + large.iter().map(|it| it.len()).sum::<usize>()
-        };
-        while self.chunks.iter().map(size).sum::<usize>() > memory.bytes_max
-            && let Some((chunk, _)) = self.chunks.pop_front()
+        let size = |(chunk, large): &Complete| chunk.bytes() + large.iter().map(|it| it.len()).sum::<usize>();
+        for complete in writer.take() {
+            self.bytes += size(&complete);
+            self.chunks.push_back(complete);
+        }
+        while self.bytes > memory.bytes_max
+            && let Some(oldest) = self.chunks.pop_front()
         {
-            self.floor = chunk.last;
+            self.bytes -= size(&oldest);
+            self.floor = oldest.0.last;
         }
     }
 }
