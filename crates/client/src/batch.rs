@@ -181,7 +181,7 @@ async fn get_part(
         };
         let answer = client
             .caller()
-            .spreading()
+            .spreading(hashes.first().copied())
             .call_for_keys(Kind::Read, &hashes, &request, deadline, send, inspect)
             .await;
         let (response, endpoint) = match answer {

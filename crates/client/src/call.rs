@@ -59,18 +59,18 @@ pub(super) struct Caller<'a> {
     pub(super) inner: &'a Arc<Inner>,
     /// The number of earlier attempts without a response, if the call is a write that is safe to repeat.
     unanswered: Option<usize>,
-    /// Whether the call is a read that any replica of its partition can serve.
-    is_spread: bool,
+    /// If the call is a read that other nodes can serve, too, the hash whose replicas should get it.
+    near: Option<u64>,
 }
 
 impl<'a> Caller<'a> {
     pub(super) fn new(inner: &'a Arc<Inner>) -> Caller<'a> {
-        Caller { inner, unanswered: None, is_spread: false }
+        Caller { inner, unanswered: None, near: None }
     }
 
-    /// Returns a caller for a linearizable read of keys, which goes to a follower [if the leader is busy](crate::load).
-    pub(super) fn spreading(self) -> Caller<'a> {
-        Caller { is_spread: true, ..self }
+    /// Returns a caller for a linearizable read of keys, which goes to [one of the replicas](crate::load) of the hash `near`.
+    pub(super) fn spreading(self, near: Option<u64>) -> Caller<'a> {
+        Caller { near, ..self }
     }
 
     /// Returns a caller for a write with a request id, whose attempt can therefore end early.
@@ -175,12 +175,9 @@ impl<'a> Caller<'a> {
         let mut rounds = Rounds::new(self.inner);
         loop {
             let leader = hashes.first().and_then(|hash| routes.leader_of(*hash));
-            let may_spread = self.is_spread && rounds.last_error.is_none();
-            let follower = match &leader {
-                Some(leader) if may_spread => routes.relief(hashes[0], leader),
-                _ => None,
-            };
-            let endpoint = rounds.next(follower.or_else(|| leader.clone()), deadline).await?;
+            let near = self.near.filter(|_| rounds.last_error.is_none());
+            let reader = near.and_then(|hash| routes.reader_of(hash));
+            let endpoint = rounds.next(reader.or_else(|| leader.clone()), deadline).await?;
             let attempt_deadline = match kind {
                 Kind::Write => deadline,
                 Kind::Read if hashes.len() == 1 => {

@@ -443,7 +443,10 @@ impl Client {
             }
             Source::Leader => {
                 let hash = partitioning::hash(&request.key);
-                self.caller().spreading().call_leader(Kind::Read, hash, &request, deadline, send).await?
+                self.caller()
+                    .spreading(Some(hash))
+                    .call_leader(Kind::Read, hash, &request, deadline, send)
+                    .await?
             }
         };
         Ok(response.record.map(Record::from))

@@ -41,11 +41,14 @@ impl Routes {
         table.leaders.get(&table.routing.partition_of(hash)).cloned()
     }
 
-    /// See [`load::relief`].
-    pub(super) fn relief(&self, hash: u64, leader: &Endpoint) -> Option<Arc<Endpoint>> {
+    /// Returns the replica that should serve a linearizable read, unless its leader is unknown or has to serve all reads.
+    pub(super) fn reader_of(&self, hash: u64) -> Option<Arc<Endpoint>> {
         let table = self.table.read();
         let table = table.as_ref()?;
-        load::relief(leader, table.readers.get(&table.routing.partition_of(hash))?).cloned()
+        let partition = table.routing.partition_of(hash);
+        let leader = table.leaders.get(&partition)?;
+        let readers = table.readers.get(&partition)?;
+        Some(load::relief(leader, readers).unwrap_or(leader).clone())
     }
 
     /// Forgets the table, because the client has moved to another cluster.

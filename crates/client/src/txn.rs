@@ -37,7 +37,10 @@ impl Client {
         };
         let mut message = (txn, caller.first_attempt());
         let response = match message.0.is_read_only() {
-            true => caller.spreading().call_leader(Kind::Read, hash, &message, deadline, &send).await?,
+            true => {
+                let caller = caller.spreading(Some(crate::load::place_of_read(&message.0, hash)));
+                caller.call_leader(Kind::Read, hash, &message, deadline, &send).await?
+            }
             false => {
                 let mut progress = Progress::new(self.inner.revisions.of(hash));
                 caller.repeat(hash, &mut message, &mut progress, deadline, send).await?

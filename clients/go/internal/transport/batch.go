@@ -138,7 +138,7 @@ func (p *Pool) GetBatch(ctx context.Context, keys [][]byte, snapshot string) ([]
 		var err *Error
 		for len(pending) > 0 && err == nil {
 			// Any node can read a snapshot, so a success would not show who leads.
-			to := route{toLeader: snapshot == "", hash: hashes[pending[0]], isSpread: true}
+			to := route{toLeader: snapshot == "", hash: hashes[pending[0]], isSpread: true, near: hashes[pending[0]]}
 			err = c.read(to, func(a attempt) (forwarded hint, err *Error) {
 				pending, forwarded, err = a.getSome(ctx, keys, snapshot, pending, records)
 				return forwarded, err

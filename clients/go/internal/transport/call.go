@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -22,8 +23,9 @@ const (
 type route struct {
 	toLeader bool
 	hash     uint64
-	// isSpread says whether the call is a read that a follower can serve, if the leader is busy.
+	// isSpread says whether the call is a read that other nodes can serve, too. It then goes to a replica of the hash near.
 	isSpread bool
+	near     uint64
 }
 
 func toLeaderOf(hash uint64) route {
@@ -87,7 +89,7 @@ func (c *call) next(to route) (attempt, *Error) {
 		}
 		first := leader
 		if leader != nil && to.isSpread && c.failure == nil {
-			first = idlest(leader, own.readersOf(to.hash))
+			first = cmp.Or(own.readerOf(to.near), leader)
 		}
 		if n := c.choose(first); n != nil {
 			n.noteRequest()

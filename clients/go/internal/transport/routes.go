@@ -65,6 +65,16 @@ func (c *cluster) readersOf(hash uint64) []*node {
 	return nil
 }
 
+// readerOf returns the replica that should serve a linearizable read. It returns nil if the leader is unknown, or has to serve all reads.
+func (c *cluster) readerOf(hash uint64) *node {
+	if p := c.partitionOf(hash); p != nil && len(p.readers) > 0 {
+		if leader := p.leader.Load(); leader != nil {
+			return idlest(leader, p.readers)
+		}
+	}
+	return nil
+}
+
 func (c *cluster) setLeader(hash uint64, leader *node) {
 	if p := c.partitionOf(hash); p != nil && p.leader.Load() != leader {
 		p.leader.Store(leader)

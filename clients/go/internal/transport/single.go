@@ -19,7 +19,8 @@ func (p *Pool) Do(ctx context.Context, request *v1.PipelineRequest) (*v1.Pipelin
 	}
 	var to route
 	if get := request.GetGet(); get.GetConsistency() != v1.Consistency_CONSISTENCY_STALE && get.GetSnapshot() == "" {
-		to = route{toLeader: true, hash: hashOf(request), isSpread: true}
+		hash := hashOf(request)
+		to = route{toLeader: true, hash: hash, isSpread: true, near: placeOfRead(request.GetTxn(), hash)}
 	}
 	var response *v1.PipelineResponse
 	err := p.newCall(ctx, p.Deadline(ctx)).read(to, func(a attempt) (forwarded hint, err *Error) {
