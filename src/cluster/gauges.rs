@@ -253,7 +253,7 @@ teams: teams::TeamGauges::register(registry)?,
         set(&self.intents, pending.clone().map(|pending| pending.locks.count() as u64).sum());
         set(&self.decisions, pending.clone().map(|pending| pending.home.decision_count() as u64).sum());
         let oldest =
-            pending.filter_map(|pending| pending.locks.blocker(&crate::raft::Needs::Everything)).min();
+            pending.filter_map(|pending| pending.locks.blocker(&crate::raft::Needs::Everything, &[])).min();
         set(&self.oldest_lock, oldest.map_or(0, |lock| lock.since.elapsed().as_secs()));
         let (cluster, local_member) = (node.view.cluster(), node.view.local_member());
         let state = cluster.as_ref().map(|cluster| &*cluster.state);

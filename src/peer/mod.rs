@@ -188,7 +188,10 @@ impl Peers {
         };
         match request {
             // The calls that hold the allowances may be waiting for this transaction's locks, so limit its wait.
-            PeerRequest::Step(Step { step: steps::Step::Prepare(prepare), .. }) => {
+            PeerRequest::Step(Step {
+                step: steps::Step::Prepare(prepare) | steps::Step::Join(prepare),
+                ..
+            }) => {
                 let waiting = call.until(Instant::now() + Duration::from_millis(prepare.patience_ms.into()));
                 self.step_allowances.call(queue, &waiting, send).await.map_err(|error| {
                     let has_waited = error.reason == Reason::Overloaded && Instant::now() >= waiting.deadline;

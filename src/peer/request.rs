@@ -291,7 +291,7 @@ fn always_served(needed_version: u32) -> Properties {
 }
 
 fn of_step(step: &steps::Step, group: GroupId) -> Properties {
-    use steps::Step::{Ask, Finish, Open, Poll, Prepare, Release, Validate};
+    use steps::Step::{Ask, Finish, Join, Open, Poll, Prepare, Release, Validate};
     // The calls that a shutdown waits for may need their locks released.
     let plain = Properties { lane: Lane::Step, group, ..always_served(FIRST_VERSION) };
     let with = |slice| Properties {
@@ -302,6 +302,11 @@ fn of_step(step: &steps::Step, group: GroupId) -> Properties {
     match step {
         // A second Prepare would wait for the lock of the first, or commit again after its Finish.
         Prepare(prepare) => Properties { kind: Kind::Write, ..with(&prepare.slice) },
+        Join(prepare) => {
+            let of_slice = with(&prepare.slice);
+            let needed_version = of_slice.needed_version.max(crate::version::VERSION_5);
+            Properties { kind: Kind::Write, needed_version, ..of_slice }
+        }
         Open(open) => match &open.reading {
             Reading::Slice(slice) => with(slice),
             // In a pipeline, it would continue without its caller, and could add a pin after its snapshot was closed.

@@ -20,8 +20,9 @@ pub trait Gate: fmt::Debug + Send + Sync {
     fn is_open(&self) -> bool;
 
     /// Returns an admission for each proposal. `queue` is in the order of arrival, and the locks of all earlier entries have been
-    /// applied. Among the proposals that go, procedures enter the log first.
-    fn admit(&self, queue: &mut [Queued<'_>]) -> Vec<Admission>;
+    /// applied. The batch already begins with the entries that end the locks in `released`. The proposals that go follow in the order of their
+    /// [`Stage`]s.
+    fn admit(&self, queue: &mut [Queued<'_>], released: &[u64]) -> Vec<Admission>;
 
     /// Notified when a waiting proposal may be able to go.
     fn changed(&self) -> &Notify;
@@ -33,6 +34,29 @@ pub struct Queued<'a> {
     pub command: &'a Bytes,
     pub demand: &'a mut Demand,
     pub deadline: Instant,
+    pub is_procedure: bool,
+}
+
+/// The order within a batch. Its proposals are concurrent, so any order is linearizable. In this one, a tag can be released,
+/// written and locked again in one commit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stage {
+    Release,
+    Procedure,
+    Lock,
+    /// These come last, so that procedures need not know what they will do.
+    Command,
+}
+
+impl Stage {
+    pub fn of(needs: &Needs, is_procedure: bool) -> Stage {
+        match needs {
+            Needs::Release => Stage::Release,
+            Needs::Lock(_) => Stage::Lock,
+            _ if is_procedure => Stage::Procedure,
+            _ => Stage::Command,
+        }
+    }
 }
 
 /// What a proposal asks of the gate.
@@ -51,6 +75,19 @@ pub struct Demand {
     pub passed_over_at: Option<Instant>,
     /// Receives the time that the proposal has waited for locks.
     pub waits: Option<Arc<Waits>>,
+    /// Locks of one user with the same number can take a tag together, each on top of the one before.
+    pub convoy: Option<u32>,
+    pub link: Option<Link>,
+}
+
+/// The place of a procedure in a series that has to enter the log in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Link {
+    pub id: u64,
+    /// It rises along the series. A batch has its procedures in this order.
+    pub turn: u64,
+    /// The id of the previous procedure, until that no longer matters.
+    pub after: Option<u64>,
 }
 
 /// The tags that must be free.

@@ -51,7 +51,7 @@ mod types;
 
 pub use clock::Clock;
 pub use doubt::{Doubts, StoredDoubts};
-pub use gate::{Admission, Demand, Footprint, Gate, Needs, Queued};
+pub use gate::{Admission, Demand, Footprint, Gate, Link, Needs, Queued, Stage};
 pub use group::condition::{Condition, Disposal, Log, Objection, Records, Service, Vote};
 pub use group::creation::create_log;
 pub use group::destroy::complete_deletions;

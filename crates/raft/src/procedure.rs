@@ -28,6 +28,10 @@ pub struct Overlay {
     pub time: u64,
     /// The term in which the entry is appended, if it is.
     pub term: u64,
+    /// The log indexes of the locks that earlier procedures of the batch have ended. The overlay has their records.
+    pub released: Vec<u64>,
+    /// For each tag of a [convoy](super::Demand::convoy), what its last procedure has noted for the next one.
+    pub locked: BTreeMap<u64, Bytes>,
     keyspace: Keyspace,
     view: Option<KeyspaceView>,
     overlay: BTreeMap<Bytes, Option<Bytes>>,
@@ -37,7 +41,17 @@ pub struct Overlay {
 impl Overlay {
     /// Without a view, `keyspace` must not change while it is read.
     pub fn new(keyspace: Keyspace, view: Option<KeyspaceView>, index: u64) -> Overlay {
-        Overlay { index, time: 0, term: 0, keyspace, view, overlay: BTreeMap::new(), cost: 0 }
+        Overlay {
+            index,
+            time: 0,
+            term: 0,
+            released: Vec::new(),
+            locked: BTreeMap::new(),
+            keyspace,
+            view,
+            overlay: BTreeMap::new(),
+            cost: 0,
+        }
     }
 
     pub(super) fn is_full(&self) -> bool {

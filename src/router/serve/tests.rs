@@ -21,6 +21,9 @@ use crate::node::Node;
 use crate::request::{BackfillRequest, Consistency, FeedRequest, KeepSnapshot, ScanQuery, SnapshotId, Span};
 use crate::types::{PartitionId, ReplicaId};
 
+/// A key in the same partition as "k".
+const NEIGHBOUR: &str = "mqx";
+
 const TIMEOUT: Duration = Duration::from_secs(20);
 const POOL_BYTES: usize = 100 << 20;
 /// Only a response with the value of the key is larger.
@@ -84,6 +87,7 @@ fn examples(partition: PartitionId, revision: u64, id: SnapshotId) -> Vec<PeerRe
         let scope = Scope::new(vec![Keys::one("k")]);
         Step::Open(Box::new(Open { scope, generation: 1, reading, confirms: true, hold, ended: vec![4] }))
     };
+    let joining = Txn::default().then(Op::Get(NEIGHBOUR.into())).then(Write::delete(NEIGHBOUR));
     let steps = [
         Step::Finish(Vec::new()),
         Step::Ask(Vec::new()),
@@ -95,6 +99,7 @@ fn examples(partition: PartitionId, revision: u64, id: SnapshotId) -> Vec<PeerRe
         Step::Release(3),
         // It waits for no lock, so it fails if a refused attempt has left one.
         Step::Prepare(Prepare::new(attempt, PartitionId(9), update)),
+        Step::Join(Prepare::new(attempt, PartitionId(9), Arc::new(joining))),
     ];
     assert_each_variant(&for_node);
     assert_each_variant(&steps);
@@ -137,6 +142,11 @@ async fn no_request_escapes_the_checks_or_its_budget() {
         node.users.change_user(name, add, &Actor::local(0), soon()).await.unwrap();
     }
     node.users.tokens().wait_for(|tokens| tokens.users().revision == 2).await.unwrap();
+    node.router
+        .write(Write::put(NEIGHBOUR, vec![7; 10_000]), None, &Call::internal(soon()))
+        .await
+        .result
+        .unwrap();
     let written = node
         .router
         .write(Write::put("k", vec![7; 10_000]), None, &Call::internal(soon()))

@@ -9,10 +9,12 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::Instant;
 
 use super::patience::Patience;
+use super::step::TypedStep;
 use super::{millis, step, without_effect};
 use crate::budget::Call;
 use crate::error::{Error, Happened, Reason, Result, refused};
 use crate::kv::Txn;
+use crate::kv::txn::convoy::{self, Place};
 use crate::kv::txn::snapshot::Validity;
 use crate::kv::txn::steps::{Others, Prepare};
 use crate::kv::txn::{self, AttemptId, IntentId, Merger, Report, Slice, is_locked_error};
@@ -22,6 +24,7 @@ use crate::request::Attempt;
 use crate::router::txn::Transactions;
 use crate::runtime::injected;
 use crate::types::PartitionId;
+use crate::version::VERSION_5;
 
 /// A transaction, divided among its partitions.
 struct Plan {
@@ -31,12 +34,22 @@ struct Plan {
     has_otherwise: bool,
 }
 
+/// How an attempt takes its locks. The first two are faster, but can fail where the last one would wait, which then takes over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Locking {
+    Together,
+    /// It needs only one lock, for which it may join a [`convoy`].
+    InConvoy,
+    InOrder,
+}
+
 /// An attempt that may hold locks. Dropping it ends the attempt, also if the client has gone.
 struct Running<'a> {
     replica: &'a Replica,
     id: AttemptId,
     intents: Vec<IntentId>,
     results: Merger,
+    place: Option<Place>,
     /// Whether a decision names the intents, or may do so later.
     may_have_decision: bool,
     aborted: &'a prometheus::IntCounter,
@@ -87,7 +100,12 @@ impl Transactions {
         let plan = Plan { others, own, has_otherwise: !txn.otherwise.is_empty() };
         let request = txn::encode_request(txn, true);
         let mut patience = Patience::new(call.deadline, Instant::now());
-        let mut is_concurrent = plan.others.len() > 1;
+        let may_join = txn.conditions.is_empty() && !plan.has_otherwise && cluster.state.version >= VERSION_5;
+        let mut locking = match &plan.others[..] {
+            [other] if may_join && convoy::tag_of(&other.txn).is_some() => Locking::InConvoy,
+            [] | [_] => Locking::InOrder,
+            _ => Locking::Together,
+        };
         loop {
             let txn = plan.own.txn.clone();
             let commit = Commit {
@@ -101,11 +119,12 @@ impl Transactions {
             if plan.others.is_empty() {
                 return self.replicas.participant(home, call)?.commit(commit).await?.result;
             }
-            match self.commit_all(&replica, &plan, commit, is_concurrent, &mut patience, call).await {
+            match self.commit_all(&replica, &plan, commit, &mut locking, &mut patience, call).await {
                 Err(error)
-                    if is_locked_error(&error) && (patience.restart(Instant::now()) || is_concurrent) =>
+                    if is_locked_error(&error)
+                        && (patience.restart(Instant::now()) || locking != Locking::InOrder) =>
                 {
-                    is_concurrent = false;
+                    locking = Locking::InOrder;
                 }
                 result => return result,
             }
@@ -118,7 +137,7 @@ impl Transactions {
         replica: &Replica,
         plan: &Plan,
         mut commit: Commit,
-        is_concurrent: bool,
+        locking: &mut Locking,
         patience: &mut Patience,
         call: &Call,
     ) -> Result<TxnResponse> {
@@ -132,9 +151,16 @@ impl Transactions {
         self.await_silent(&plan.others, &call.until(patience.of_next_step(Instant::now()).response)).await?;
         let mut running = self.begin(home, replica)?;
         let call = &call.collecting();
-        match is_concurrent {
-            true => self.prepare_together(&mut running, plan, patience, call).await?,
-            false => self.prepare_in_order(&mut running, plan, patience, call).await?,
+        match *locking {
+            Locking::Together => self.prepare_together(&mut running, plan, patience, call).await?,
+            Locking::InOrder => self.prepare_in_order(&mut running, plan, patience, call).await?,
+            Locking::InConvoy => {
+                // Without a predecessor, another attempt would wait for the same locks.
+                *locking = Locking::InOrder;
+                if self.join_convoy(&mut running, plan, patience, call).await? {
+                    *locking = Locking::InConvoy;
+                }
+            }
         }
         if running.is_doomed(plan) {
             // The home still logs the reply. One of its own conditions may be the first that fails.
@@ -148,6 +174,7 @@ impl Transactions {
             intents: running.intents.clone(),
             results: std::mem::take(&mut running.results),
             positions: plan.own.positions.clone(),
+            place: running.place,
         };
         let until = Some(patience.of_next_step(Instant::now()).lock);
         running.may_have_decision = true;
@@ -179,7 +206,7 @@ impl Transactions {
         call: &Call,
     ) -> Result<()> {
         for slice in &plan.others {
-            let answer = self.prepare(running.id, plan, slice, false, patience, call).await?;
+            let answer = self.prepare(step::Prepare, running.id, plan, slice, patience, call).await?;
             patience.note_lock(Instant::now());
             running.add(slice, answer, call)?;
             if running.is_doomed(plan) {
@@ -201,8 +228,10 @@ impl Transactions {
         patience.note_lock(Instant::now());
         let attempt = running.id;
         let patience = &*patience;
-        let prepare =
-            |slice| async move { (slice, self.prepare(attempt, plan, slice, true, patience, call).await) };
+        let out_of_order = |prepare| step::Prepare(Prepare { is_out_of_order: true, ..prepare });
+        let prepare = |slice| async move {
+            (slice, self.prepare(out_of_order, attempt, plan, slice, patience, call).await)
+        };
         let mut answers: FuturesUnordered<_> = plan.others.iter().map(prepare).collect();
         let mut failure: Option<Error> = None;
         while let Some((slice, answer)) = answers.next().await {
@@ -217,21 +246,41 @@ impl Transactions {
         failure.map_or(Ok(()), Err)
     }
 
-    async fn prepare(
+    /// Locks the only other slice. Returns whether its intent has a predecessor.
+    async fn join_convoy(
         &self,
+        running: &mut Running<'_>,
+        plan: &Plan,
+        patience: &mut Patience,
+        call: &Call,
+    ) -> Result<bool> {
+        let slice = &plan.others[0];
+        let (predecessor, index, report) =
+            self.prepare(step::Join, running.id, plan, slice, patience, call).await?;
+        patience.note_lock(Instant::now());
+        running.add(slice, (Some(index), report), call)?;
+        running.place = Some(Place { intent: IntentId { partition: slice.partition, index }, predecessor });
+        if let Some(predecessor) = predecessor {
+            running.replica.pending.home.follow(running.id, predecessor.attempt);
+        }
+        Ok(predecessor.is_some())
+    }
+
+    /// Sends the Prepare of a slice, as the step that `as_step` makes of it.
+    async fn prepare<S: TypedStep>(
+        &self,
+        as_step: impl FnOnce(Prepare) -> S,
         attempt: AttemptId,
         plan: &Plan,
         slice: &Slice,
-        is_out_of_order: bool,
         patience: &Patience,
         call: &Call,
-    ) -> Result<(Option<u64>, Report)> {
+    ) -> Result<S::Answer> {
         let now = Instant::now();
         let limits = patience.of_next_step(now);
-        let prepare = step::Prepare(Prepare {
+        let prepare = as_step(Prepare {
             patience_ms: millis(limits.lock.saturating_duration_since(now)),
             age_ms: millis(patience.age(now)),
-            is_out_of_order,
             has_otherwise: plan.has_otherwise,
             ..Prepare::new(attempt, plan.own.partition, slice.txn.clone())
         });
@@ -270,6 +319,7 @@ impl Transactions {
             id,
             intents: Vec::new(),
             results: Merger::default(),
+            place: None,
             may_have_decision: false,
             aborted,
         })

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::Transactions;
 use crate::budget::Call;
 use crate::error::Result;
+use crate::kv::txn::convoy::Predecessor;
 use crate::kv::txn::snapshot::{self, Opened, Validity};
 use crate::kv::txn::steps::{self, Answer, Fate, Step};
 use crate::kv::txn::{AttemptId, IntentId, Report};
@@ -46,6 +47,10 @@ steps! {
     Prepare(steps::Prepare) -> (Option<u64>, Report) {
         Answer::Prepared(index, report) => (Some(index), report),
         Answer::Doomed(report) if report.has_failed_condition() => (None, report)
+    }
+    Join(steps::Prepare) -> (Option<Predecessor>, u64, Report) {
+        Answer::Prepared(index, report) => (None, index, report),
+        Answer::Behind(predecessor, index, report) => (Some(predecessor), index, report)
     }
     Finish(Vec<steps::Finish>) -> usize { Answer::Finished(count) => count }
     Ask(Vec<(AttemptId, IntentId)>) -> Vec<Option<Fate>> { Answer::Fates(fates) => fates }

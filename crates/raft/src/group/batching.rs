@@ -24,7 +24,7 @@ use crate::log::storage::LogStore;
 use crate::requests::{Caller, Request, RequestId, Requests};
 use crate::state::state_machine::{CurrentKeyspace, StateMachine};
 use crate::types::{Command, TypeConfig};
-use crate::{Admission, Demand, Gate, Metrics, Needs, Overlay, Procedure, Queued};
+use crate::{Admission, Demand, Gate, Metrics, Overlay, Procedure, Queued, Stage};
 
 /// Maximum number of proposals that are taken from the queue together, and of a user's postponed procedures.
 const PROPOSALS_PER_MESSAGE: usize = 512;
@@ -39,6 +39,12 @@ pub(super) struct Proposal {
     pub deadline: Instant,
     /// Set from one check of the gate to the next, while that makes the proposal wait.
     pub lock_wait: Option<Waiting<Arc<Waits>>>,
+}
+
+impl Proposal {
+    fn stage(&self) -> Stage {
+        Stage::of(&self.demand.needs, self.procedure.is_some())
+    }
 }
 
 /// A lock that lets a leadership transfer wait for in-flight proposals. Proposals hold the read lock from the time they
@@ -84,6 +90,15 @@ struct Proposed {
     request: Option<RequestId>,
 }
 
+/// The next message to the core.
+#[derive(Default)]
+struct Admitted {
+    commands: Vec<Command>,
+    proposed: Vec<Proposed>,
+    /// What its procedures have written.
+    overlay: Option<Overlay>,
+}
+
 impl Proposer {
     pub async fn run(mut self, mut queue: mpsc::Receiver<Proposal>) {
         let raft_metrics = self.raft.metrics();
@@ -126,10 +141,14 @@ impl Proposer {
                 continue;
             }
             let now = Instant::now();
-            let mut waiting = self.pass_gate(&mut batch);
-            let takes_locks = batch.iter().any(|one| matches!(one.demand.needs, Needs::Lock(_)));
-            let (commands, proposed) = self.admit_all(&mut batch, now);
+            let mut admitted = Admitted::default();
+            self.admit_releases(&mut batch, &mut admitted, now);
+            let released = admitted.overlay.as_ref().map_or(&[][..], |overlay| &overlay.released);
+            let mut waiting = self.pass_gate(&mut batch, released);
+            let takes_locks = batch.iter().any(|one| one.stage() == Stage::Lock);
+            self.admit_all(&mut batch, &mut admitted, now);
             batch.append(&mut waiting);
+            let Admitted { commands, proposed, .. } = admitted;
             if commands.is_empty() {
                 is_stuck = true;
                 continue;
@@ -193,10 +212,22 @@ impl Proposer {
         }
     }
 
+    /// Runs the releases before the gate decides, so that what waits for their locks can share their commit. Without anything
+    /// else in the batch, they go through the gate, which may let them linger.
+    fn admit_releases(&mut self, batch: &mut Vec<Proposal>, admitted: &mut Admitted, now: Instant) {
+        if batch.iter().any(|one| one.stage() != Stage::Release) {
+            let mut releases = Vec::from_iter(batch.extract_if(.., |one| one.stage() == Stage::Release));
+            self.admit_all(&mut releases, admitted, now);
+            batch.append(&mut releases);
+        }
+    }
+
     /// Leaves the proposals that may enter the log in `batch`, and returns those that have to wait for a lock.
-    fn pass_gate(&self, batch: &mut Vec<Proposal>) -> Vec<Proposal> {
+    fn pass_gate(&self, batch: &mut Vec<Proposal>, released: &[u64]) -> Vec<Proposal> {
         batch.iter_mut().for_each(|one| one.lock_wait = None);
-        let needs_gate = |one: &Proposal| matches!(one.demand.needs, Needs::Lock(_));
+        let needs_gate = |one: &Proposal| {
+            one.stage() == Stage::Lock || one.demand.link.is_some_and(|link| link.after.is_some())
+        };
         let Some(gate) = self.gate.as_ref().filter(|gate| !gate.is_open() || batch.iter().any(needs_gate))
         else {
             return Vec::new();
@@ -204,9 +235,14 @@ impl Proposer {
         batch.retain(|one| !one.caller.answer.is_closed());
         let mut queue: Vec<Queued<'_>> = batch
             .iter_mut()
-            .map(|one| Queued { command: &one.command, demand: &mut one.demand, deadline: one.deadline })
+            .map(|one| Queued {
+                command: &one.command,
+                demand: &mut one.demand,
+                deadline: one.deadline,
+                is_procedure: one.procedure.is_some(),
+            })
             .collect();
-        let admissions = gate.admit(&mut queue);
+        let admissions = gate.admit(&mut queue, released);
         let mut waiting = Vec::new();
         for (proposal, admission) in std::mem::take(batch).into_iter().zip(admissions) {
             match admission {
@@ -222,15 +258,13 @@ impl Proposer {
         waiting
     }
 
-    /// Returns the commands for the core. Procedures that would take too long stay in `batch`.
-    fn admit_all(&mut self, batch: &mut Vec<Proposal>, now: Instant) -> (Vec<Command>, Vec<Proposed>) {
-        // Procedures come first, so that they need not know what the other commands will do. All proposals of a batch are
-        // concurrent, so any order is linearizable.
-        if batch.iter().any(|one| one.procedure.is_some()) {
-            batch.sort_by_key(|one| one.procedure.is_none());
-        }
-        let (mut commands, mut proposed) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
-        let (mut overlay, mut postponed) = (None, Vec::new());
+    /// Moves proposals into the message for the core. Procedures that would take too long stay in `batch`.
+    fn admit_all(&mut self, batch: &mut Vec<Proposal>, admitted: &mut Admitted, now: Instant) {
+        batch.sort_by_key(|one| (one.stage(), one.demand.link.map(|link| link.turn)));
+        let Admitted { commands, proposed, overlay } = admitted;
+        commands.reserve(batch.len());
+        proposed.reserve(batch.len());
+        let mut postponed = Vec::new();
         let mut postponed_by_user = BTreeMap::new();
         for mut proposal in batch.drain(..) {
             if proposal.procedure.is_some() && overlay.as_ref().is_some_and(Overlay::is_full) {
@@ -255,7 +289,6 @@ impl Proposer {
             proposed.push(proposal);
         }
         batch.append(&mut postponed);
-        (commands, proposed)
     }
 
     /// Returns the command for the core, or `None` if there is nothing to propose.

@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -22,8 +23,10 @@ use crate::budget::work::Kind;
 use crate::replicas::{Replica, Replicas, Source};
 
 use crate::error::{Error, Reason, Result};
-use crate::kv::txn::steps::{self, Answer, Conclusion, Context, Decide, Others, Planned, Prepare, Step};
-use crate::kv::txn::{AttemptId, Failure, Frozen, ReadLimit};
+use crate::kv::txn::steps::{
+    self, Answer, Conclusion, Context, Decide, Finish, Others, Planned, Prepare, Step,
+};
+use crate::kv::txn::{AttemptId, Failure, Frozen, ReadLimit, convoy};
 use crate::kv::{self, Txn};
 use crate::limits::check_size;
 use crate::proto::v1::TxnResponse;
@@ -109,7 +112,8 @@ impl Participant<'_> {
         let decide = &Arc::new(Decide { txn, tags, checksum: raft::checksum(&request), others });
         let run = |read_limit, footprint| {
             let needs = if decide.others.is_some() { Needs::Decide } else { Needs::Write };
-            let demand = Demand { until, ..demand(call, needs(footprint)) };
+            let link = decide.others.as_ref().and_then(Others::link);
+            let demand = Demand { until, link, ..demand(call, needs(footprint)) };
             let decide = decide.clone();
             let reserve = call.reserver();
             let procedure = move |context: Context<'_>, overlay: &mut Overlay| {
@@ -156,10 +160,14 @@ impl Participant<'_> {
         let Participant { ref replica, .. } = *self;
         let check_count = |count| check_size("the step has", count, steps::INTENTS_PER_STEP_MAX, "intents");
         match step {
-            Step::Prepare(prepare) => self.prepare(Arc::new(prepare)).await,
+            Step::Prepare(prepare) => self.prepare(Arc::new(prepare), None).await,
+            Step::Join(prepare) => {
+                let tag = convoy::tag_of(&prepare.slice);
+                self.prepare(Arc::new(prepare), tag).await
+            }
             Step::Finish(finishes) => {
                 check_count(finishes.len())?;
-                self.settle(Needs::Release, move |_, overlay| steps::finish(&finishes, overlay)).await
+                self.finish(finishes.into()).await
             }
             Step::Ask(intents) => {
                 check_count(intents.len())?;
@@ -197,7 +205,8 @@ impl Participant<'_> {
         }
     }
 
-    async fn prepare(&self, prepare: Arc<Prepare>) -> Result<Answer> {
+    /// With a tag, the slice may join its convoy.
+    async fn prepare(&self, prepare: Arc<Prepare>, tag: Option<u64>) -> Result<Answer> {
         let Participant { replicas, partition, ref replica, call, .. } = *self;
         let slice = &prepare.slice;
         slice.check()?;
@@ -211,12 +220,16 @@ impl Participant<'_> {
         let until = Some(Instant::now() + patience);
         let since = Instant::now().checked_sub(Duration::from_millis(prepare.age_ms.into()));
         let run = |read_limit, footprint| {
-            let demand = Demand { until, since, ..demand(call, Needs::Lock(footprint)) };
+            let convoy = tag.map(|_| prepare.home.0);
+            let demand = Demand { until, since, convoy, ..demand(call, Needs::Lock(footprint)) };
             let prepare = prepare.clone();
             let user = call.user.queue();
             let reserve = call.reserver();
             let procedure = move |context: Context<'_>, overlay: &mut Overlay| {
-                let (command, answer) = steps::prepare(&prepare, user, read_limit, context, overlay)?;
+                let (command, answer) = match tag {
+                    Some(tag) => convoy::join(&prepare, tag, user, read_limit, context, overlay)?,
+                    None => steps::prepare(&prepare, user, read_limit, context, overlay)?,
+                };
                 // Without room for the answer, there must be no intent.
                 reserve(answer.bytes())?;
                 Ok((command, answer))
@@ -225,6 +238,22 @@ impl Participant<'_> {
             self.run_procedure(Proposal { request, attempt: None, demand, procedure })
         };
         self.within_read_limit(slice, &call.until(budget_deadline(until, call.deadline)), run).await?.now()
+    }
+
+    /// Proposes one entry for each intent of the longest convoy. Whichever runs first finishes the first intents, and so on.
+    async fn finish(&self, finishes: Arc<[Finish]>) -> Result<Answer> {
+        let entries =
+            self.replica.pending.locks.entries_to_finish(finishes.iter().map(|finish| finish.index));
+        let finish = |finishes: Arc<[Finish]>| {
+            self.settle(Needs::Release, move |context, overlay| steps::finish(&finishes, context, overlay))
+        };
+        let mut count_max = 0;
+        for answer in join_all(std::iter::repeat_n(finishes, entries).map(finish)).await {
+            if let Answer::Finished(count) = answer? {
+                count_max = count_max.max(count);
+            }
+        }
+        Ok(Answer::Finished(count_max))
     }
 
     /// Runs a Finish or an Ask. They release locks, so they wait for none, and neither a low disk nor a closed partition

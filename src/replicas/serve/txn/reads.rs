@@ -70,7 +70,7 @@ impl Participant<'_> {
         let totals = replica.totals.clone();
         let look = move |index| {
             let assignment = totals.assignment().filter(|range| tags.iter().all(|tag| range.serves(*tag)));
-            (index, assignment, totals.pending.locks.frozen_among(&tags))
+            (index, assignment, totals.pending.locks.frozen_among(&tags, &[]))
         };
         let (view, (index, assignment, frozen)) =
             replicas.view_as(source, partition, &replica, look, call.deadline).await?;

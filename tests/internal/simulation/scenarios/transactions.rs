@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all, join3, join4, select};
 use rushkv_protocol::{Op, OpResult, TxnOutcome};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::watch::{self, Follower};
 use super::{backup, healing, settings};
 use crate::budget::work::Kind;
 use crate::error::Happened;
-use crate::kv::{Keys, Txn, Write};
+use crate::kv::{Keys, Precondition, Txn, Write};
 use crate::meta::Setting;
 use crate::placement::{RoutingTable, hash};
 use crate::replicas::Replica;
@@ -169,6 +169,45 @@ pub async fn with_weak_leaders(seed: u64) {
         }
     };
     join(faults, run_clients(seed, 80, end, async || {})).await;
+}
+
+/// Runs one of the two scenarios above, while bursts of transfers form convoys. Some of these fail, which aborts their successors.
+pub async fn in_convoys(seed: u64) {
+    let burst = async |number: u32| {
+        let (mut client, rng) =
+            (watch::client(seed, number), Rng::new(seed ^ u64::from(number) << 40, "burst"));
+        while !sim().invariants.borrow().balances.is_enabled {
+            sleep(SECOND / 10).await;
+        }
+        let start = Instant::now();
+        for second in 1..20 {
+            sleep_until(start + second * SECOND).await;
+            let (from, to) = (*rng.pick(&ACCOUNTS[..2]), *rng.pick(&ACCOUNTS[2..]));
+            let mut txn = transfer(from, to);
+            if rng.chance(15) {
+                let doomed = Write::put(*rng.pick(&[from, to]), "0").only_if(Precondition::Absent);
+                txn = txn.then(doomed);
+            }
+            for request in [txn, transfer(from, to), audit_txn()] {
+                let is_audit = request.is_read_only();
+                if let Some(Reply::Txn(outcome)) = client.request(Request::Txn(request)).await
+                    && is_audit
+                {
+                    assert_eq!(sum_of_txn(outcome), 0, "a read has torn a transfer");
+                }
+                if Instant::now() > start + 20 * SECOND {
+                    return;
+                }
+            }
+        }
+    };
+    let scenario = async {
+        match seed % 4 < 2 {
+            true => with_weak_leaders(seed).await,
+            false => drop(during_faults(seed).await),
+        }
+    };
+    join(scenario, join_all((21..=30).map(burst))).await;
 }
 
 /// A cut has to wait for the intents of committed transactions, which takes several commits. Backups must still get their points.

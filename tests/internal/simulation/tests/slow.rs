@@ -415,6 +415,13 @@ fn transactions_are_serializable_with_weak_leaders() {
 }
 
 #[test]
+fn transactions_are_serializable_in_convoys() {
+    for seed in 1..=super::number("RUSHKV_SIM_SEEDS").unwrap_or(2) {
+        simulate(seed, None, false, transactions::in_convoys(seed));
+    }
+}
+
+#[test]
 fn transactions_release_their_locks_after_the_coordinator_has_failed() {
     for seed in 1..=8 {
         let blocked = simulate(seed, None, false, transactions::kill_coordinator());

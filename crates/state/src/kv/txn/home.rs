@@ -1,10 +1,11 @@
 //! What a replica knows as the home of transactions: the running attempts, and the decisions that it still has to deliver.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 use rushkv_base::runtime::{injected, random_id};
 use rushkv_base::types::PartitionId;
+use rushkv_raft::Link;
 use tokio::sync::Notify;
 
 use super::steps::{Fate, Finish};
@@ -26,6 +27,8 @@ struct State {
     last_number: Option<u64>,
     /// Each attempt that can still commit, with the term in which it began.
     running: BTreeMap<AttemptId, u64>,
+    /// The predecessor of each running attempt that has one. Its decision has to stay, because the Decide looks for it.
+    predecessors: BTreeMap<AttemptId, AttemptId>,
     /// The stored decisions, without the intents that this replica knows to be finished.
     decisions: BTreeMap<AttemptId, Decision>,
     /// Sending these only saves time, because an intent without a decision is aborted when its partition asks.
@@ -58,7 +61,24 @@ impl Home {
 
     /// Ends an attempt, and returns its term if it was running. Only the caller that gets this may commit or abort it.
     pub fn end(&self, attempt: AttemptId) -> Option<u64> {
-        self.state.lock().running.remove(&attempt)
+        let mut state = self.state.lock();
+        state.predecessors.remove(&attempt);
+        state.running.remove(&attempt)
+    }
+
+    /// Notes the predecessor of a running attempt in its [convoy](super::convoy).
+    pub fn follow(&self, attempt: AttemptId, predecessor: AttemptId) {
+        self.state.lock().predecessors.insert(attempt, predecessor);
+    }
+
+    /// Stops Decides from waiting for predecessors that have ended. The links have the numbers of attempts.
+    pub(super) fn drop_ended<'a>(&self, links: impl Iterator<Item = &'a mut Link>) {
+        let mut running = None;
+        for link in links.filter(|link| link.after.is_some()) {
+            let running: &BTreeSet<u64> =
+                running.get_or_insert_with(|| self.state.lock().running.keys().map(|it| it.number).collect());
+            link.after.take_if(|number| !running.contains(number));
+        }
     }
 
     pub fn is_running(&self, attempt: AttemptId) -> bool {
@@ -107,9 +127,10 @@ impl Home {
     /// Returns what to send to the partitions that are not busy with an earlier message. Aborts are returned only once.
     pub fn take_due(&self, is_busy: impl Fn(PartitionId) -> bool) -> Due {
         let mut due = Due::default();
-        let State { decisions, aborts, .. } = &mut *self.state.lock();
+        let State { decisions, aborts, predecessors, .. } = &mut *self.state.lock();
+        let needed = BTreeSet::from_iter(predecessors.values());
         for Decision { attempt, succeeded, intents } in decisions.values() {
-            if intents.is_empty() || injected!(DecisionDeletedEarly) {
+            if intents.is_empty() && !needed.contains(attempt) || injected!(DecisionDeletedEarly) {
                 due.delivered.push(*attempt);
             }
             for intent in intents.iter().filter(|intent| !is_busy(intent.partition)) {
@@ -122,6 +143,8 @@ impl Home {
             let finish = Finish { attempt, index: intent.index, fate: Fate::Abort };
             due.finishes.entry(intent.partition).or_default().push(finish);
         }
+        // A message can end early, and a convoy is finished from its start.
+        due.finishes.values_mut().for_each(|finishes| finishes.sort_by_key(|finish| finish.index));
         due
     }
 

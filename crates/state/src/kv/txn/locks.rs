@@ -1,5 +1,5 @@
-//! The tags that the intents of a replica have locked, and how reads wait for them. A tag has either one exclusive lock, or any
-//! number of shared ones. Reads wait only for the former, but both stop the time of the tag.
+//! The tags that the intents of a replica have locked, and how reads wait for them. A tag has either the exclusive locks of one
+//! [convoy](super::convoy), which is usually a single lock, or any number of shared ones. Reads wait only for the former, but both stop the time of the tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -144,13 +144,27 @@ impl Table {
         }
     }
 
-    /// Returns the log index of the oldest intent that locks a tag.
-    fn holder(&self, tag: u64) -> Option<u64> {
-        self.by_tag.range((tag, 0)..=(tag, u64::MAX)).next().map(|(_, index)| *index)
+    /// Returns the log indexes of the intents that lock a tag, oldest first.
+    fn holders(&self, tag: u64) -> impl Iterator<Item = u64> {
+        self.by_tag.range((tag, 0)..=(tag, u64::MAX)).map(|(_, index)| *index)
     }
 
-    fn exclusive_holder(&self, tag: u64) -> Option<u64> {
-        self.holder(tag).filter(|index| self.by_index[index].writes(tag))
+    fn exclusive_holders(&self, tag: u64) -> impl Iterator<Item = u64> {
+        self.holders(tag).take_while(move |index| self.by_index[index].writes(tag))
+    }
+
+    /// Returns the oldest holder that still counts for a procedure whose batch has `released` some intents. A shared lock always
+    /// does: reads don't wait for it, and could find a key alive that the procedure has seen expired.
+    fn holder(&self, tag: u64, released: &[u64]) -> Option<u64> {
+        self.holders(tag).find(|index| !(released.contains(index) && self.by_index[index].writes(tag)))
+    }
+
+    /// Returns the intents that precede one in its convoy, nearest first.
+    fn predecessors(&self, index: u64) -> impl Iterator<Item = u64> {
+        let held = self.by_index.get(&index).filter(|held| held.lock.tags.len() == 1);
+        let tag = held.and_then(|held| held.lock.tags.keys().copied().find(|tag| held.writes(*tag)));
+        tag.into_iter()
+            .flat_map(move |tag| self.by_tag.range((tag, 0)..(tag, index)).rev().map(|(_, index)| *index))
     }
 
     /// Returns the log indexes of the intents that may change something wanted.
@@ -160,7 +174,7 @@ impl Table {
             writers.map(|(index, _)| *index).collect()
         };
         match wanted {
-            Wanted::Tags(tags) => tags.iter().filter_map(|tag| self.exclusive_holder(*tag)).collect(),
+            Wanted::Tags(tags) => tags.iter().flat_map(|tag| self.exclusive_holders(*tag)).collect(),
             Wanted::Ranges(ranges) => within(&|span| ranges.iter().any(|keys| keys.overlaps(span))),
             Wanted::Scope(scope) => within(&|span| scope.overlaps(span)),
             Wanted::Intents(indexes) => indexes.to_vec(),
@@ -221,18 +235,32 @@ impl Locks {
         self.keyspace.load(Ordering::SeqCst) == keyspace.id().0
     }
 
-    /// Returns the oldest lock that is in the way.
-    pub fn blocker(&self, needs: &Needs) -> Option<Blocker> {
+    /// Returns the oldest lock that is in the way, after the intents in `released` have been finished.
+    pub fn blocker(&self, needs: &Needs, released: &[u64]) -> Option<Blocker> {
         let table = self.table.lock();
         match needs {
             Needs::Nothing | Needs::Release => None,
             Needs::Write(footprint) | Needs::Decide(footprint) | Needs::Lock(footprint) => {
-                let of_shared = footprint.shared.iter().filter_map(|tag| table.exclusive_holder(*tag));
-                let of_exclusive = footprint.exclusive.iter().filter_map(|tag| table.holder(*tag));
+                let writer = |tag: &u64| {
+                    table.holder(*tag, released).filter(|index| table.by_index[index].writes(*tag))
+                };
+                let of_shared = footprint.shared.iter().filter_map(writer);
+                let of_exclusive = footprint.exclusive.iter().filter_map(|tag| table.holder(*tag, released));
                 table.oldest(of_shared.chain(of_exclusive))
             }
             Needs::Everything | Needs::Unknown => table.oldest(table.by_index.keys().copied()),
         }
+    }
+
+    /// Returns how many entries it takes to finish these intents, which is more than one in a convoy.
+    pub fn entries_to_finish(&self, indexes: impl Iterator<Item = u64>) -> usize {
+        let table = self.table.lock();
+        1 + indexes.map(|index| table.predecessors(index).count()).max().unwrap_or(0)
+    }
+
+    /// Returns whether an intent has a predecessor that is not among those that are `released`.
+    pub(super) fn is_behind(&self, index: u64, released: &[u64]) -> bool {
+        self.table.lock().predecessors(index).next().is_some_and(|nearest| !released.contains(&nearest))
     }
 
     /// Returns whether a read would have to wait.
@@ -296,7 +324,9 @@ impl Locks {
             return now;
         }
         let table = self.table.lock();
-        table.holder(placement::hash(key)).map_or(now, |index| table.by_index[&index].lock.stamp.min(now))
+        table
+            .holder(placement::hash(key), &[])
+            .map_or(now, |index| table.by_index[&index].lock.stamp.min(now))
     }
 
     /// Returns the times of all tags that are locked now.
@@ -304,14 +334,16 @@ impl Locks {
         Frozen::of(self.table.lock().by_index.values().map(|held| &held.lock))
     }
 
-    /// Like [`Locks::frozen`], for only some tags.
-    pub fn frozen_among(&self, tags: &[u64]) -> Frozen {
+    /// Like [`Locks::frozen`], for only some tags, and after the intents in `released` have been finished.
+    pub fn frozen_among(&self, tags: &[u64], released: &[u64]) -> Frozen {
         if self.is_empty() {
             return Frozen::default();
         }
         let table = self.table.lock();
-        let of_tag =
-            |tag: &u64| Some((*tag, Standstill::of(&table.by_index[&table.holder(*tag)?].lock, *tag)));
+        let of_tag = |&tag: &u64| {
+            let index = table.holder(tag, released)?;
+            Some((tag, Standstill::of(&table.by_index[&index].lock, tag)))
+        };
         Frozen(tags.iter().filter_map(of_tag).collect())
     }
 

@@ -31,6 +31,9 @@
 //! 4. **The time of a locked tag stands still.** A key that Prepare has seen alive neither expires for readers, nor is removed.
 //!    Once it should have expired, no further transaction shares its lock.
 //!
+//! A procedure can follow the Finish of an exclusive lock in the same batch: both take effect at their indexes, or neither does. So
+//! transactions on one tag take two commits each, which a [`convoy`] of them shares.
+//!
 //! The first attempt sends all Prepares together, and hardly waits for locks. Later ones lock partitions by rising hash, and all
 //! tags of a partition together, so they can't deadlock. A transaction that only reads takes no locks, but a [`snapshot`].
 //!
@@ -41,6 +44,7 @@
 //! | [`steps`] | the messages between partitions, and the procedures that decide them |
 //! | [`evaluation`] | runs a transaction or a slice on the leader's records |
 //! | [`scheduler`] | which waiting proposal goes next |
+//! | [`convoy`] | several intents on one busy tag |
 //! | [`locks`], [`home`] | what a replica keeps in memory as a participant, and as a home |
 //! | [`snapshot`] | reads several partitions at one instant |
 //! | [`apply`] | the part of the state machine that stores intents and decisions |
@@ -48,6 +52,7 @@
 //! `docs/decisions/transactions.md` has the alternatives, and how splits and recoveries fit in.
 
 pub(super) mod apply;
+pub mod convoy;
 pub(super) mod entries;
 mod evaluation;
 mod home;
@@ -95,14 +100,18 @@ impl Gate for Pending {
         self.locks.is_empty() && self.holds.is_empty()
     }
 
-    fn admit(&self, queue: &mut [Queued<'_>]) -> Vec<Admission> {
+    fn admit(&self, queue: &mut [Queued<'_>], released: &[u64]) -> Vec<Admission> {
         let now = Instant::now();
         if !self.locks.has_readers() && scheduler::may_linger(queue, now) {
             return vec![Admission::Wait; queue.len()];
         }
+        self.home.drop_ended(queue.iter_mut().filter_map(|queued| queued.demand.link.as_mut()));
         let holds = self.holds.current(now);
         let is_held = |needs: &_, since| snapshot::delays(&holds, needs, since);
-        scheduler::decide(queue, |needs| self.locks.blocker(needs), is_held, now)
+        // A plain command would take effect even if the entry with the release did not.
+        let blocker =
+            |needs: &_, is_procedure| self.locks.blocker(needs, if is_procedure { released } else { &[] });
+        scheduler::decide(queue, blocker, is_held, now)
     }
 
     fn changed(&self) -> &Notify {

@@ -7,17 +7,21 @@
 //! - A Decide, because its attempt holds locks in other partitions.
 //! - An `Assign`, because the keys that it gives up are unavailable until then.
 //!
+//! A procedure that writes enters the log before the locks of its batch, so neither has to wait for the other.
+//!
+//! Whoever can join the [convoy](super::convoy) of the proposal that takes a lock does so at once, which delays the others by no further commit.
+//!
 //! Users take turns: when one takes a lock, the first waiting proposal of each other user moves to the front.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rushkv_base::fair_limit::{Fraction, Holder, Holdings};
-use rushkv_raft::{Admission, Demand, Footprint, Needs, ProposeError, Queued};
+use rushkv_raft::{Admission, Demand, Footprint, Needs, ProposeError, Queued, Stage};
 use tokio::time::Instant;
 
-use super::Blocker;
 use super::slices::footprint_of_writes;
+use super::{Blocker, convoy};
 use crate::kv::{Command, decode_command};
 
 /// Nobody waits for a lock that is older than this. Its home is probably down, and waiting calls would use up the memory
@@ -48,11 +52,11 @@ pub(super) fn give_up_at(blocker: Option<Blocker>, deadline: Instant) -> Instant
     blocker.map_or(latest, |blocker| latest.min(blocker.since + LOCK_AGE_MAX))
 }
 
-/// Returns an admission for each proposal in `queue`, which is in the order of arrival. `blocker` returns the oldest lock in the way,
-/// and `is_held` whether a hold that was placed by a given time delays a proposal.
+/// Returns an admission for each proposal in `queue`, which is in the order of arrival. `blocker` returns the oldest lock in the way
+/// of a procedure or of a plain command, and `is_held` whether a hold that was placed by a given time delays a proposal.
 pub(super) fn decide(
     queue: &mut [Queued<'_>],
-    blocker: impl Fn(&Needs) -> Option<Blocker>,
+    blocker: impl Fn(&Needs, bool) -> Option<Blocker>,
     is_held: impl Fn(&Needs, Instant) -> bool,
     now: Instant,
 ) -> Vec<Admission> {
@@ -92,29 +96,47 @@ fn hold(Queued { demand, deadline, .. }: &mut Queued<'_>, now: Instant) -> Admis
 struct Round {
     /// The tags that each user is about to lock.
     locking: BTreeMap<Holder, Tags>,
-    /// The tags of the writes that go. A lock on them could enter the log before these writes.
+    /// The tags of the plain commands that go. A lock on them would enter the log before these writes.
     written: Tags,
     /// The tags of the proposals that wait.
     wanted: Tags,
     waiting: Holdings<u64>,
     /// The users that have a proposal at the front in the next round.
     passed_over: BTreeSet<Holder>,
+    /// The length of each convoy that goes, by its tag, its user and its home.
+    convoys: BTreeMap<(u64, Holder, u32), usize>,
+    /// The ids of the links that go.
+    links: BTreeSet<u64>,
 }
 
 impl Round {
     fn admit(
         &mut self,
-        Queued { command, demand, deadline }: &mut Queued<'_>,
-        blocker: impl Fn(&Needs) -> Option<Blocker>,
+        Queued { command, demand, deadline, is_procedure }: &mut Queued<'_>,
+        blocker: impl Fn(&Needs, bool) -> Option<Blocker>,
         now: Instant,
     ) -> Admission {
         let needs = &demand.needs;
-        let blocker = blocker(needs);
-        let is_lock = matches!(needs, Needs::Lock(_));
+        let blocker = blocker(needs, *is_procedure);
+        let stage = Stage::of(needs, *is_procedure);
+        let is_early = demand.link.and_then(|link| link.after).is_some_and(|id| !self.links.contains(&id));
+        if blocker.is_none() && stage < Stage::Lock && !is_early {
+            self.links.extend(demand.link.map(|link| link.id));
+            return Admission::Go;
+        }
+        let convoy = convoy_of(demand);
+        if let Some(length) = convoy.and_then(|convoy| self.convoys.get_mut(&convoy))
+            && *length < convoy::LENGTH_MAX
+        {
+            *length += 1;
+            return Admission::Go;
+        }
+        let is_lock = stage == Stage::Lock;
         // Waiting keeps only locks away from a proposal, so writes need not take turns with it.
         let is_behind = is_lock && (self.wanted.conflicts_with(needs) || self.written.conflicts_with(needs));
         let locker = self.locking.iter().find(|(_, tags)| tags.conflicts_with(needs)).map(|(user, _)| *user);
-        if blocker.is_none() && !is_behind && locker.is_none() {
+        if blocker.is_none() && !is_behind && !is_early && locker.is_none() {
+            self.convoys.extend(convoy.map(|convoy| (convoy, 1)));
             let claimed =
                 if is_lock { self.locking.entry(demand.user).or_default() } else { &mut self.written };
             claimed.add(needs);
@@ -139,10 +161,15 @@ impl Round {
     }
 }
 
+fn convoy_of(demand: &Demand) -> Option<(u64, Holder, u32)> {
+    Some((*demand.needs.footprint()?.exclusive.first()?, demand.user, demand.convoy?))
+}
+
 /// The proposal with the lowest rank is considered first.
 fn rank(demand: &Demand, now: Instant) -> impl Ord + use<> {
     let turn = (demand.passed_over_at.is_none(), demand.passed_over_at);
-    (!goes_first(demand), turn, demand.since.unwrap_or(now))
+    let link = demand.link.map_or(u64::MAX, |link| link.turn);
+    (link, !goes_first(demand), turn, demand.since.unwrap_or(now))
 }
 
 fn goes_first(demand: &Demand) -> bool {
@@ -234,10 +261,13 @@ mod tests {
         let locked = Tags { exclusive: [1].into(), ..Tags::default() };
         let mut queue: Vec<Queued<'_>> = demands
             .iter_mut()
-            .map(|demand| Queued { command: &command, demand, deadline: now + SECOND })
+            .map(|demand| {
+                let is_procedure = matches!(demand.needs, Needs::Lock(_) | Needs::Decide(_));
+                Queued { command: &command, demand, deadline: now + SECOND, is_procedure }
+            })
             .collect();
         let admissions =
-            decide(&mut queue, |needs| lock.filter(|_| locked.conflicts_with(needs)), |_, _| false, now);
+            decide(&mut queue, |needs, _| lock.filter(|_| locked.conflicts_with(needs)), |_, _| false, now);
         let mut each = admissions.iter();
         demands.retain(|_| each.next() == Some(&Admission::Wait));
         admissions
@@ -289,7 +319,7 @@ mod tests {
         assert_eq!(round(&mut queue, None), [Wait, Wait, Go]);
         queue.extend(demands([Decide(writing(&[1]))]));
         assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Go, Wait]);
-        assert_eq!(round(&mut queue, None), [Wait, Go]);
+        assert_eq!(round(&mut queue, None), [Go, Go], "the commit precedes the lock in its batch");
     }
 
     #[test]
@@ -319,6 +349,41 @@ mod tests {
     }
 
     #[test]
+    fn a_convoy_has_the_waiting_locks_of_one_home_and_one_user() {
+        use Admission::{Go, Wait};
+        let lock = |(user, convoy)| Demand {
+            needs: Needs::Lock(writing(&[1])),
+            user: Some(user),
+            convoy,
+            ..Demand::default()
+        };
+        let mut queue = Vec::from(
+            [(7, Some(1)), (7, Some(2)), (7, None), (7, Some(1)), (8, Some(1)), (7, Some(2))].map(lock),
+        );
+        assert_eq!(round(&mut queue, Some(SECOND)), vec![Wait; 6]);
+        assert_eq!(round(&mut queue, None), [Go, Wait, Wait, Go, Wait, Wait]);
+        assert_eq!(round(&mut queue, None), [Wait, Wait, Go, Wait], "it is the turn of the other user");
+        assert_eq!(round(&mut queue, None), [Go, Wait, Go]);
+        let mut queue = Vec::from_iter((0..=convoy::LENGTH_MAX).map(|_| lock((7, Some(1)))));
+        round(&mut queue, None);
+        assert_eq!(queue.len(), 1);
+    }
+
+    #[test]
+    fn a_decide_goes_only_with_or_after_its_predecessor() {
+        use Admission::{Go, Wait};
+        let decide = |(id, tag, after)| {
+            let link = Some(rushkv_raft::Link { id, turn: id, after });
+            Demand { needs: Needs::Decide(writing(&[tag])), link, ..Demand::default() }
+        };
+        let mut queue =
+            Vec::from([(13, 5, Some(12)), (11, 5, None), (12, 1, Some(11)), (22, 5, Some(21))].map(decide));
+        assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Go, Wait, Wait]);
+        queue[1] = decide((12, 1, None));
+        assert_eq!(round(&mut queue, None), [Go, Go, Wait]);
+    }
+
+    #[test]
     fn users_take_turns_at_a_lock() {
         let of = |user| Demand { needs: Needs::Lock(writing(&[1])), user: Some(user), ..Demand::default() };
         let mut queue = Vec::from([7, 7, 7, 7, 8, 8, 8, 9].map(of));
@@ -340,8 +405,13 @@ mod tests {
         let mut demand =
             Demand { needs: Needs::Write(writing(&[1])), until: Some(start), ..Demand::default() };
         let mut admit = |placed_at: Instant, now| {
-            let queued = Queued { command: &command, demand: &mut demand, deadline: start + 5 * SECOND };
-            decide(&mut [queued], |_| None, |_, since| placed_at <= since, now).remove(0)
+            let queued = Queued {
+                command: &command,
+                demand: &mut demand,
+                deadline: start + 5 * SECOND,
+                is_procedure: false,
+            };
+            decide(&mut [queued], |_, _| None, |_, since| placed_at <= since, now).remove(0)
         };
         assert_eq!(admit(start, start), Admission::Wait);
         assert_eq!(admit(start, start + SECOND), Admission::Wait, "its patience is for locks");
@@ -350,9 +420,8 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// The gate does not choose the order within a batch, so a lock must conflict with nothing else in it.
         #[test]
-        fn a_lock_enters_the_log_alone(kinds in proptest::collection::vec((0..4u8, 0..3u64, 0..3u64, 0..3u32), 1..8)) {
+        fn a_lock_conflicts_with_nothing_that_follows_it_in_its_batch(kinds in proptest::collection::vec((0..4u8, 0..3u64, 0..3u64, 0..3u32), 1..8)) {
             let demand = |&(kind, first, second, age): &(u8, u64, u64, u32)| {
                 let tags = Footprint { shared: Vec::from_iter((second != first).then_some(second)), ..writing(&[first]) };
                 let needs = [Needs::Lock, Needs::Write, Needs::Decide, |_| Needs::Everything][usize::from(kind)](tags);
@@ -366,7 +435,8 @@ mod tests {
             for lock in going.iter().filter(|needs| matches!(needs, Needs::Lock(_))) {
                 let mut locked = Tags::default();
                 locked.add(lock);
-                proptest::prop_assert_eq!(going.iter().filter(|needs| locked.conflicts_with(needs)).count(), 1);
+                let later = going.iter().filter(|needs| !matches!(needs, Needs::Decide(_)));
+                proptest::prop_assert_eq!(later.filter(|needs| locked.conflicts_with(needs)).count(), 1);
             }
         }
     }

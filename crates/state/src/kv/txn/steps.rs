@@ -17,8 +17,9 @@ use rushkv_base::types::PartitionId;
 use rushkv_protocol::error::{Error, Reason, Result};
 use rushkv_protocol::proto::v1::TxnResponse;
 use rushkv_protocol::txn::effect::Changed;
-use rushkv_raft::Overlay;
+use rushkv_raft::{Link, Overlay};
 
+use super::convoy::{self, Place, Predecessor};
 use super::entries::{decision_key, decode_value, encode_value, intent_key};
 use super::evaluation::{Terms, evaluate, evaluate_both, is_provisional, store, to_reply};
 use super::slices::spans;
@@ -50,6 +51,8 @@ pub enum Step {
     Poll(Vec<AttemptId>),
     /// Ends the hold with this number.
     Release(u64),
+    /// A Prepare that may join a [convoy].
+    Join(Prepare),
 }
 
 /// The response to a [`Step`].
@@ -69,13 +72,17 @@ pub enum Answer {
     /// The attempts of a Poll that are running.
     Running(BTreeSet<AttemptId>),
     Released,
+    /// Like `Prepared`, for an intent that is not the first of its convoy.
+    Behind(Predecessor, u64, Report),
 }
 
 impl Answer {
     /// Returns the memory that the results in it need, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
-            Answer::Prepared(_, report) | Answer::Doomed(report) => report.bytes(),
+            Answer::Prepared(_, report) | Answer::Behind(_, _, report) | Answer::Doomed(report) => {
+                report.bytes()
+            }
             Answer::Opened(opened) => opened.bytes(),
             Answer::Finished(_)
             | Answer::Fates(_)
@@ -164,6 +171,16 @@ pub struct Others {
     pub results: Merger,
     /// The positions of the home's slice.
     pub positions: Positions,
+    pub place: Option<Place>,
+}
+
+impl Others {
+    /// Returns the order in which the Decide of a member of a convoy enters the log.
+    pub fn link(&self) -> Option<Link> {
+        let Place { intent, predecessor } = self.place?;
+        let after = predecessor.map(|predecessor| predecessor.attempt.number);
+        Some(Link { id: self.attempt.number, turn: intent.index, after })
+    }
 }
 
 /// The result of a transaction, and whether a decision has taken over its intents. If not, nothing in them has to be written.
@@ -203,7 +220,7 @@ pub fn prepare(
     if !context.pending.locks.has_room(user) {
         return Err(overloaded("are holding locks").into());
     }
-    let frozen = context.pending.locks.frozen_among(&hashes);
+    let frozen = context.pending.locks.frozen_among(&hashes, &overlay.released);
     let terms = Terms { assignment: context.assignment, read_limit, frozen: &frozen };
     let (report, [then, otherwise]) = Report::of(evaluate_both(slice, overlay, terms)?);
     if report.has_failed_condition() && !has_otherwise {
@@ -235,7 +252,7 @@ pub fn decide(
     if injected!(EvaluatedAtAppliedTime) {
         overlay.time = decode_now(overlay.get(TIME)?)?;
     }
-    let frozen = context.pending.locks.frozen_among(&decide.tags);
+    let frozen = context.pending.locks.frozen_among(&decide.tags, &overlay.released);
     let terms = Terms { assignment: context.assignment, read_limit, frozen: &frozen };
     let Effect { result, records, decision } = match &decide.others {
         None => decide_alone(decide, terms, reserve, context, overlay)?,
@@ -300,6 +317,9 @@ fn decide_last(
     if !home.has_room() {
         return Err(overloaded("have not finished yet").into());
     }
+    if let Some(Place { intent, predecessor: Some(predecessor) }) = others.place {
+        convoy::check_committed(predecessor, intent.partition, overlay)?;
+    }
     let (report, [then, otherwise]) = Report::of(evaluate_both(slice, overlay, terms)?);
     reserve(report.bytes())?;
     // In any other term, another leader may have told the other partitions to abort.
@@ -333,15 +353,22 @@ impl Finished {
     }
 }
 
-/// Ends as many intents as fit into an entry. Their tags stay locked until it is applied, so the overlay needs no records.
-pub fn finish(finishes: &[Finish], overlay: &mut Overlay) -> Planned<Answer> {
+/// Ends as many intents as fit into an entry, and only the first of each convoy. Later procedures of the batch can use their tags.
+pub fn finish(finishes: &[Finish], context: Context<'_>, overlay: &mut Overlay) -> Planned<Answer> {
     let mut entry = Finished::empty(overlay);
-    let (mut count, mut bytes) = (0, 0);
-    for Finish { attempt, index, fate } in finishes.iter().copied() {
+    let (mut count, mut bytes) = (finishes.len(), 0);
+    for (at, Finish { attempt, index, fate }) in finishes.iter().copied().enumerate() {
+        if overlay.released.contains(&index) {
+            continue;
+        } else if fate != Fate::Abort && context.pending.locks.is_behind(index, &overlay.released) {
+            count = count.min(at);
+            continue;
+        }
         let key = intent_key(index);
         if let Some(stored) = overlay.get(&key)? {
             bytes += stored.len();
-            if count > 0 && bytes > MESSAGE_BYTES_MAX {
+            if bytes > stored.len() && bytes > MESSAGE_BYTES_MAX {
+                count = count.min(at);
                 break;
             }
             let Intent { lock, then, otherwise } = decode_value(&key, &stored)?;
@@ -360,11 +387,12 @@ pub fn finish(finishes: &[Finish], overlay: &mut Overlay) -> Planned<Answer> {
                 });
             }
         }
-        count += 1;
     }
     // Only now can nothing fail any more.
     for released in &entry.intents {
         overlay.set(intent_key(released.intent), None);
+        store(&released.records, overlay);
+        overlay.released.push(released.intent);
     }
     Ok((Command::Finished(entry), Answer::Finished(count)))
 }

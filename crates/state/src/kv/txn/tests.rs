@@ -160,7 +160,8 @@ impl Leader {
     }
 
     fn finish(&mut self, attempt: AttemptId, index: u64, fate: Fate) {
-        self.plan(|_, overlay| steps::finish(&[Finish { attempt, index, fate }], overlay)).unwrap();
+        self.plan(|context, overlay| steps::finish(&[Finish { attempt, index, fate }], context, overlay))
+            .unwrap();
     }
 
     fn ask(&mut self, intent: IntentId) -> Option<Fate> {
@@ -172,6 +173,14 @@ impl Leader {
 
     /// Commits a put of `h`, together with a put in another partition.
     fn decide(&mut self) -> rushkv_protocol::error::Result<()> {
+        self.decide_behind(ATTEMPT, None)
+    }
+
+    fn decide_behind(
+        &mut self,
+        attempt: AttemptId,
+        predecessor: Option<convoy::Predecessor>,
+    ) -> rushkv_protocol::error::Result<()> {
         let txn = Txn::default().then(Write::put("other", "v")).then(Write::put("h", "v"));
         let mut slices = divide(&txn, |hash| PartitionId((hash == placement::hash(b"h")).into()));
         slices.sort_by_key(|slice| slice.partition);
@@ -181,8 +190,9 @@ impl Leader {
             Report::of(slices[0].txn.evaluate_both(&mut BTreeMap::new(), Moment::default())).0,
         );
         let intents = vec![INTENT];
+        let place = Some(convoy::Place { intent: INTENT, predecessor });
         let others =
-            Some(Others { attempt: ATTEMPT, intents, results, positions: slices[1].positions.clone() });
+            Some(Others { attempt, intents, results, positions: slices[1].positions.clone(), place });
         let decide = Decide { txn: slices[1].txn.clone(), tags: slices[1].txn.tags(), checksum: 0, others };
         self.plan(|context, overlay| steps::decide(&decide, ReadLimit::Small, |_| Ok(()), context, overlay))
             .map(drop)
@@ -195,7 +205,7 @@ impl Leader {
     fn is_locked(&self, key: &str) -> bool {
         self.pending()
             .locks
-            .blocker(&Needs::Write(slices::footprint_of_writes(vec![key.to_string().into()])))
+            .blocker(&Needs::Write(slices::footprint_of_writes(vec![key.to_string().into()])), &[])
             .is_some()
     }
 }
@@ -226,6 +236,121 @@ fn an_intent_is_invisible_and_locks_its_conditions_until_it_is_finished() {
         assert_eq!(found, expected.map(|value| (value.into(), index)), "only the first Finish counts");
         assert!(leader.pending().locks.is_empty());
     }
+}
+
+#[test]
+fn a_prepare_can_follow_the_finish_of_its_tag_in_one_batch() {
+    for (fate, sum) in [(COMMIT, "2"), (Fate::Abort, "1")] {
+        let mut leader = Leader::new();
+        let add = || Txn::default().then(Write::add("k", 1));
+        let first = leader.prepare(ATTEMPT, add());
+        leader.apply();
+        leader.finish(ATTEMPT, first, fate);
+        let next = AttemptId { number: 7, ..ATTEMPT };
+        let second = leader.prepare(next, add());
+        leader.apply();
+        assert!(leader.is_locked("k") && leader.pending().locks.count() == 1);
+        leader.finish(next, second, COMMIT);
+        leader.apply();
+        let found = leader.get("k").unwrap();
+        assert_eq!((found.value, found.mod_revision), (sum.into(), second));
+    }
+}
+
+#[test]
+fn only_a_procedure_takes_over_a_lock_and_only_an_exclusive_one() {
+    let mut leader = Leader::new();
+    let slice = Txn::default().when(Condition::Absent("tested".into())).then(Write::put("written", "v"));
+    let index = leader.prepare(ATTEMPT, slice);
+    leader.apply();
+    let admission = |leader: &Leader, key: &'static str, is_procedure| {
+        let needs = Needs::Write(slices::footprint_of_writes(vec![key.into()]));
+        let demand = &mut Demand { needs, ..Demand::default() };
+        let deadline = tokio::time::Instant::now() + std::time::Duration::from_mins(1);
+        let queued = Queued { command: &Bytes::new(), demand, deadline, is_procedure };
+        leader.pending().admit(&mut [queued], &leader.overlay.released).remove(0)
+    };
+    leader.finish(AttemptId { number: 7, ..ATTEMPT }, index, COMMIT);
+    assert_ne!(admission(&leader, "written", true), Admission::Go, "another attempt has released the lock");
+    leader.finish(ATTEMPT, index, COMMIT);
+    assert_eq!(admission(&leader, "written", true), Admission::Go);
+    assert_ne!(admission(&leader, "written", false), Admission::Go);
+    assert_ne!(admission(&leader, "tested", true), Admission::Go);
+}
+
+#[test]
+fn a_convoy_adds_up_and_is_finished_in_order() {
+    let mut leader = Leader::new();
+    let slice = Arc::new(Txn::default().then(Write::add("k", 1)));
+    let tag = convoy::tag_of(&slice).unwrap();
+    let mut predecessors = Vec::new();
+    let finishes = [1, 2, 3].map(|number| {
+        let attempt = AttemptId { number, ..ATTEMPT };
+        let prepare = Prepare::new(attempt, PartitionId(9), slice.clone());
+        let answer = leader
+            .plan(|context, overlay| convoy::join(&prepare, tag, 0, ReadLimit::Small, context, overlay));
+        if let Ok(Answer::Behind(predecessor, ..)) = answer {
+            predecessors.push((predecessor.attempt.number, predecessor.index));
+        }
+        Finish { attempt, index: number, fate: COMMIT }
+    });
+    assert_eq!(predecessors, [(1, 1), (2, 2)]);
+    leader.apply();
+    let pending = leader.pending();
+    assert_eq!(pending.locks.entries_to_finish(1..=3), 3);
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_mins(1);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let (_context, tags) = (runtime.enter(), [tag]);
+    let mut read = Box::pin(pending.locks.wait(Wanted::Tags(&tags), deadline));
+
+    let finish = |leader: &mut Leader, finishes: &[Finish]| {
+        leader.plan(|context, overlay| steps::finish(finishes, context, overlay)).unwrap()
+    };
+    assert_eq!(finish(&mut leader, &finishes[1..]), Answer::Finished(0), "the first one is missing");
+    for count in 1..=3 {
+        assert!(futures_util::FutureExt::now_or_never(&mut read).is_none(), "the read misses intent {count}");
+        assert_eq!(finish(&mut leader, &finishes), Answer::Finished(count));
+        leader.apply();
+        let found = leader.get("k").unwrap();
+        assert_eq!((found.value, found.mod_revision), (count.to_string().into(), count as u64));
+    }
+    assert!(futures_util::FutureExt::now_or_never(&mut read).is_some());
+}
+
+#[test]
+fn only_a_write_of_one_tag_without_conditions_joins_a_convoy() {
+    let put = || Txn::default().then(Write::put("{t}1", "v"));
+    assert_eq!(convoy::tag_of(&put().then(Op::Get("{t}2".into()))), Some(placement::hash(b"t")));
+    for slice in [
+        put().when(Condition::Exists("{t}1".into())),
+        put().otherwise(Write::delete("{t}1")),
+        put().then(Write::put("other", "v")),
+        Txn::default().then(Op::Get("k".into())),
+    ] {
+        assert_eq!(convoy::tag_of(&slice), None, "{slice:?}");
+    }
+}
+
+#[test]
+fn an_attempt_commits_only_after_its_predecessor() {
+    let mut leader = Leader::new();
+    let (pending, next) = (leader.pending(), AttemptId { number: 7, ..ATTEMPT });
+    let predecessor = convoy::Predecessor { attempt: ATTEMPT, index: INTENT.index };
+    pending.home.begin(ATTEMPT, TERM);
+    pending.home.begin(next, TERM);
+    pending.home.follow(next, ATTEMPT);
+    assert!(is_locked_error(&leader.decide_behind(next, Some(predecessor)).unwrap_err()));
+    leader.decide().unwrap();
+    let late_copy = convoy::Predecessor { index: 5, ..predecessor };
+    assert!(is_locked_error(&leader.decide_behind(next, Some(late_copy)).unwrap_err()));
+
+    leader.apply();
+    pending
+        .home
+        .acknowledge(INTENT.partition, &[Finish { attempt: ATTEMPT, index: INTENT.index, fate: COMMIT }]);
+    assert_eq!(pending.home.take_due(|_| false).delivered, [], "the successor still needs the decision");
+    leader.decide_behind(next, Some(predecessor)).unwrap();
+    assert_eq!(pending.home.take_due(|_| false).delivered, [ATTEMPT]);
 }
 
 #[test]
@@ -374,8 +499,13 @@ async fn a_finish_lingers_only_briefly_and_only_while_nobody_needs_it() {
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(1);
     let first_turn = |demands: &mut [Demand]| {
         let command = &Bytes::new();
-        let mut queue = Vec::from_iter(demands.iter_mut().map(|demand| Queued { command, demand, deadline }));
-        pending.admit(&mut queue).remove(0)
+        let mut queue = Vec::from_iter(demands.iter_mut().map(|demand| Queued {
+            command,
+            demand,
+            deadline,
+            is_procedure: true,
+        }));
+        pending.admit(&mut queue, &[]).remove(0)
     };
     let mut queue =
         [Needs::Release, Needs::Write(Default::default())].map(|needs| Demand { needs, ..Demand::default() });

@@ -136,7 +136,7 @@ impl Standing {
         let has_expiring_keys = totals.expiring_keys() > 0;
         let frozen = match !has_expiring_keys || locks.is_empty() {
             true => Frozen::default(),
-            false => scope.tags().map_or_else(|| locks.frozen(), |tags| locks.frozen_among(&tags)),
+            false => scope.tags().map_or_else(|| locks.frozen(), |tags| locks.frozen_among(&tags, &[])),
         };
         let writers = locks.writers_in(scope);
         Standing {
