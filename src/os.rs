@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
 /// Whether the daemon's allocator is jemalloc.
 pub const HAS_JEMALLOC: bool = cfg!(all(feature = "jemalloc", target_os = "linux"));
@@ -18,6 +19,28 @@ pub const CGROUP_MOUNT: &str = "/sys/fs/cgroup";
 /// Returns the cgroups of this process, one per line. The text is empty on a system without cgroups.
 pub fn cgroups() -> String {
     fs::read_to_string("/proc/self/cgroup").unwrap_or_default()
+}
+
+/// Returns the directories of the given cgroups and of their parents, for one controller. `cgroups` has the format of
+/// `/proc/self/cgroup`, and `mount` is the directory where cgroups are mounted.
+///
+/// In a container, the mounted directory is often the container's own cgroup, even though `cgroups` lists the host
+/// path. Some of the directories then don't exist.
+pub fn cgroup_directories(cgroups: &str, mount: &Path, controller: &str) -> Vec<PathBuf> {
+    let mut directories = Vec::new();
+    for line in cgroups.lines() {
+        // ID:CONTROLLERS:PATH. Version 2 of cgroups has a single hierarchy, whose list of controllers is empty.
+        let mut fields = line.splitn(3, ':').skip(1);
+        let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
+        let mount = match controllers {
+            "" => mount.to_path_buf(),
+            _ if controllers.split(',').any(|name| name == controller) => mount.join(controller),
+            _ => continue,
+        };
+        directories
+            .extend(Path::new(path.trim_start_matches('/')).ancestors().map(|group| mount.join(group)));
+    }
+    directories
 }
 
 /// The resources that this process uses. All are 0 on a system without `/proc`.

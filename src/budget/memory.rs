@@ -3,7 +3,7 @@
 //! `docs/internals/memory.md` lists everything that needs memory, and explains the shares.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::limits::{REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, SCANS_MAX, STREAM_BYTES_MAX};
 use crate::{os, storage, transport};
@@ -184,33 +184,13 @@ pub fn limit() -> u64 {
         .map_or(machine_bytes, |limit| limit.min(machine_bytes))
 }
 
-/// Returns the lowest memory limit of the given cgroups and their parents, or `None` if there is no limit. `cgroups`
-/// has the format of `/proc/self/cgroup`, and `mount` is the directory where cgroups are mounted.
-///
-/// In a container, the mounted directory is often the container's own cgroup, even though `cgroups` lists the host
-/// path. Directories that don't exist are therefore skipped.
+/// Returns the lowest memory limit in [these cgroups](os::cgroup_directories), or `None` if there is no limit.
 fn cgroup_limit(cgroups: &str, mount: &Path) -> Option<u64> {
-    let mut limits = Vec::new();
-    for line in cgroups.lines() {
-        // ID:CONTROLLERS:PATH. Version 2 of cgroups has a single hierarchy, whose list of controllers is empty.
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
-        let (mount, files): (PathBuf, &[&str]) = match controllers {
-            "" => (mount.to_path_buf(), &["memory.max", "memory.high"]),
-            _ if controllers.split(',').any(|name| name == "memory") => {
-                (mount.join("memory"), &["memory.limit_in_bytes"])
-            }
-            _ => continue,
-        };
-        for group in Path::new(path.trim_start_matches('/')).ancestors() {
-            for file in files {
-                // The file contains "max" if there is no limit.
-                let text = fs::read_to_string(mount.join(group).join(file)).unwrap_or_default();
-                limits.extend(text.trim().parse::<u64>());
-            }
-        }
-    }
-    limits.into_iter().min()
+    let directories = os::cgroup_directories(cgroups, mount, "memory");
+    let names = ["memory.max", "memory.high", "memory.limit_in_bytes"];
+    let files = directories.iter().flat_map(|directory| names.map(|name| directory.join(name)));
+    // A file contains "max" if there is no limit.
+    files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).min()
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::replicas::Local;
 use crate::request::Deadline;
 use crate::router::Router;
 use crate::runtime::unix_ms;
-use crate::types::PartitionId;
+use crate::types::{NodeId, PartitionId};
 use crate::version::VERSION_5;
 use crate::view::clock::revision_by_clock;
 use crate::view::{ClusterView, why_closed};
@@ -173,6 +173,10 @@ impl Backups {
         let state = &closed.metadata;
         let is_possible = state.version >= VERSION_5 && closed.partitions.iter().all(|it| it.key_count == 0);
         let is_automatic = state.setting(Setting::Partitions) == Some(0);
+        // A new partition on nodes that are down would have no leader, and the restore could not continue.
+        let is_up =
+            |node: &NodeId| Some(*node) == self.view.own_number() || self.router.peers.is_connected(*node);
+        let is_possible = is_possible && state.members.keys().all(is_up);
         // This node may get a replica of each.
         let count_max = 1 << self.replicas_max.max(1).ilog2();
         let count = state.partitions_needed(data_bytes).min(count_max);

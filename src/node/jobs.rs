@@ -158,7 +158,9 @@ pub(crate) fn list(
 fn check(replicas: &Replicas, status: &ClusterStatus) {
     replicas.disk.refresh();
     replicas.snapshots.close_idle();
-    replicas.all().iter().for_each(|(_, replica)| replica.calls.fade());
+    replicas.all().iter().for_each(|(_, replica)| {
+        replica.calls.fade(replica.totals.assignment().map_or(0, |it| it.generation))
+    });
     status.update_problems();
 }
 
@@ -173,7 +175,7 @@ fn measure(node: &Node, mut gauges: Gauges, pulse: Pulse) -> impl Future<Output 
         quotas: node.quotas.clone(),
     };
     let top = node.top.clone();
-    let mut busy = Busy::new(tokio::runtime::Handle::current().metrics());
+    let mut busy = Busy::new();
     let mut update = move |engine| {
         sources.status.busy_percent.store(busy.update(), Ordering::Relaxed);
         sources.throttle.update_copy_rate();

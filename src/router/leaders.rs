@@ -225,7 +225,7 @@ impl Leaders {
                 groups.iter().any(|group| self.known_leader(*group).is_some_and(|leader| leader != asked));
             left = if is_deposed { left.saturating_sub(CHECK_INTERVAL) } else { GRACE_PERIOD };
         }
-        let what = format!("{asked} does not respond and is no longer the leader");
+        let what = format!("{} does not respond and is no longer the leader", self.view.member_name(asked));
         match kind {
             Kind::Read => refused(what),
             Kind::Write => Error::new(

@@ -991,7 +991,7 @@ type Node struct {
 	DiskReserveBytes uint64 `protobuf:"varint,24,opt,name=disk_reserve_bytes,json=diskReserveBytes,proto3" json:"disk_reserve_bytes,omitempty"`
 	// Whether the node's configuration would make it create a cluster of its own if it started on an empty disk.
 	BootstrapsAlone bool `protobuf:"varint,25,opt,name=bootstraps_alone,json=bootstrapsAlone,proto3" json:"bootstraps_alone,omitempty"`
-	// The share of the time in which the node's threads for calls were at work, over about the last minute.
+	// How close the node was to the limit of its CPU time, or of its threads for calls, over about the last minute.
 	BusyPercent   uint32 `protobuf:"varint,26,opt,name=busy_percent,json=busyPercent,proto3" json:"busy_percent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

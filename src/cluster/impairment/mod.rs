@@ -8,7 +8,7 @@ mod causes;
 mod history;
 pub mod level;
 mod links;
-mod sensors;
+pub(crate) mod sensors;
 mod window;
 
 use std::path::PathBuf;

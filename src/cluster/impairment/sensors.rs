@@ -86,11 +86,12 @@ impl Reads {
 
 /// The load on the threads that run this node's tasks.
 #[derive(Debug)]
-pub(super) struct Load {
-    at: Instant,
+pub(crate) struct Load {
+    pub at: Instant,
     /// How long a thread has had tasks to run, on average.
-    busy: Duration,
-    cpu: Duration,
+    pub busy: Duration,
+    /// The CPU time of the whole process.
+    pub cpu: Duration,
 }
 
 impl Load {

@@ -61,8 +61,8 @@ pub(super) fn busy_leader(nodes: &[Node], partitions: &[Partition]) -> Option<v1
             leader.name, leader.busy_percent, spare.name, spare.busy_percent
         );
         let fix = format!(
-            "if this is your usual load, run rushkvctl cluster set partitions={wanted}; this can't be undone, and slows down \
-             transactions across tags; see docs/operations/nodes.md"
+            "if this is your usual load, run rushkvctl cluster set partitions={wanted}, and after the split set partitions=auto; \
+             this can't be undone, and slows down transactions across tags; see docs/operations/nodes.md"
         );
         Problem::new(kinds::LEADER_BUSY, message).with_fix(fix).report(&[&leader.name], 0)
     })
@@ -85,7 +85,7 @@ mod tests {
             let partitions = vec![Partition::default(); nodes.iter().map(|node| node.0 as usize).sum()];
             busy_leader(&Vec::from_iter(nodes.iter().map(node)), &partitions).map(|problem| problem.fix)
         };
-        assert!(fix(&[(1, 95), (0, 60), (0, 90)]).unwrap().contains("cluster set partitions=4;"));
+        assert!(fix(&[(1, 95), (0, 60), (0, 90)]).unwrap().contains("cluster set partitions=4,"));
         assert_eq!(fix(&[(1, 70), (0, 10), (0, 10)]), None);
         assert_eq!(fix(&[(1, 95), (0, 90), (0, 90)]), None, "all nodes are at their limit");
         assert_eq!(fix(&[(1, 10), (0, 95), (0, 10)]), None, "the leader has time left");

@@ -29,6 +29,7 @@ mod init;
 mod member_faults;
 mod outdated;
 mod replacement;
+mod restore;
 mod second_cluster;
 mod secured_cluster;
 mod surroundings;

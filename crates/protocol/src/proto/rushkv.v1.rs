@@ -2153,7 +2153,7 @@ pub struct Node {
     /// Whether the node's configuration would make it create a cluster of its own if it started on an empty disk.
     #[prost(bool, tag = "25")]
     pub bootstraps_alone: bool,
-    /// The share of the time in which the node's threads for calls were at work, over about the last minute.
+    /// How close the node was to the limit of its CPU time, or of its threads for calls, over about the last minute.
     #[prost(uint32, tag = "26")]
     pub busy_percent: u32,
 }

@@ -63,7 +63,7 @@ pub async fn restore(
 
     let mut keys = key_count(replay.cut()).saturating_sub(expired);
     if !args.dry_run {
-        let found = fill(&replay, &restore, &newest, client, printer).await?;
+        let found = fill(&replay, &restore, &newest, &cluster, client, printer).await?;
         if found != keys && !is_salvage {
             return Err(refused(format!(
                 "the cluster has {found} keys instead of {keys}, and stays closed; start again with --replace"
@@ -147,6 +147,7 @@ async fn fill(
     replay: &Replay,
     restore: &v1::Restore,
     newest: &Cut,
+    before: &Cut,
     client: &Client,
     printer: &mut Printer,
 ) -> Result<u64> {
@@ -167,6 +168,12 @@ async fn fill(
     if restore.replaces != 0 {
         import::clear(&closed, client, printer).await?;
         closed = describe().await?;
+    }
+    if closed.partitions.len() > before.partitions.len() {
+        printer.message(&format!(
+            "The cluster now has {} partitions, for its data and its nodes.",
+            closed.partitions.len()
+        ));
     }
     import::import(replay, restore.expired_before_unix_ms, &closed, client, printer).await?;
     Ok(key_count(&describe().await?))
