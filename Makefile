@@ -164,7 +164,8 @@ lint-go: ## check the formatting and the dependencies of all Go modules, and lin
 	@CACHE=$(CACHE) QUICK=$(QUICK) clients/go/with-go tests/lint/go
 
 lint-new: ## lint and type-check the new files of the console and the gateway (needs Node.js, and Go or micromamba)
-	MYPYPATH=tests tests/with-python mypy --strict --allow-untyped-calls --follow-imports=silent --cache-dir=target/mypy tests/lint/new_files.py
+	MYPYPATH=tests:benches tests/with-python mypy --strict --allow-untyped-calls --follow-imports=silent --cache-dir=target/mypy \
+		--explicit-package-bases tests/lint/new_files.py benches/suite/batches.py benches/suite/writes.py
 	CACHE=$(CACHE) PYTHONPATH=tests tests/with-python python tests/lint/new_files.py
 
 deny: $(CARGO_DENY) ## check licences, origins and known vulnerabilities of all dependencies

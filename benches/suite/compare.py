@@ -27,6 +27,7 @@ samples are printed to stderr. Environment variables:
     SAMPLES=target/compare.jsonl  file that each sample is appended to, so that an interrupted run loses nothing
     ENGINES=fjall                 one, three, ratios: storage engines of RushKV, separated by commas
     NODES=3,6 CORE_PERCENT=20     scale: sizes of the clusters, and the share of a core for each server
+    BEFORE                        scale: the directory with the programs of another build to compare with
     CLIENT=rushkv                 builds: `stock` selects a generated gRPC client instead of the client library
     VALUE_BYTES=128               builds: size of the values
 """

@@ -132,6 +132,8 @@ def scale():
     """Each server gets only a share of a core, so that it is the bottleneck, as on a machine of its own."""
     sizes = [int(nodes) for nodes in SIZES.split(",")]
     products = [("RushKV", clusters.rushkv, "stock")]
+    if before := os.environ.get("BEFORE"):
+        products.append(("before", partial(clusters.rushkv, build=pathlib.Path(before).resolve()), "stock"))
     if clusters.program_from("ETCD"):
         products.append((clusters.etcd_name(), clusters.etcd, "etcd"))
     cases = []
