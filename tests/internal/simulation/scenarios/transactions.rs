@@ -168,7 +168,9 @@ pub async fn with_weak_leaders(seed: u64) {
             sleep(rng.ms(100, 1000)).await;
         }
     };
-    join(faults, run_clients(seed, 80, end, async || {})).await;
+    // A slow fsync can take 24 s, and its replicas keep their intents until it ends.
+    let calm_down = async || sleep(12 * SECOND).await;
+    join(faults, run_clients(seed, 80, end, calm_down)).await;
 }
 
 /// Runs one of the two scenarios above, while bursts of transfers form convoys. Some of these fail, which aborts their successors.

@@ -416,7 +416,9 @@ fn transactions_are_serializable_with_weak_leaders() {
 
 #[test]
 fn transactions_are_serializable_in_convoys() {
-    for seed in 1..=super::number("RUSHKV_SIM_SEEDS").unwrap_or(2) {
+    let first = super::number("RUSHKV_SIM_FROM").unwrap_or(1);
+    for seed in first..first + super::number("RUSHKV_SIM_SEEDS").unwrap_or(2) {
+        println!("seed {seed}");
         simulate(seed, None, false, transactions::in_convoys(seed));
     }
 }
