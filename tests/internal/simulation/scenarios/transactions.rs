@@ -206,7 +206,7 @@ pub async fn in_convoys(seed: u64) {
     let scenario = async {
         match seed % 4 < 2 {
             true => with_weak_leaders(seed).await,
-            false => drop(during_faults(seed).await),
+            false => _ = during_faults(seed).await,
         }
     };
     join(scenario, join_all((21..=30).map(burst))).await;
