@@ -9,7 +9,7 @@
 //!
 //! A procedure that writes enters the log before the locks of its batch, so neither has to wait for the other.
 //!
-//! Whoever can join the [convoy](super::convoy) of the proposal that takes a lock does so at once, which delays the others by no further commit.
+//! Whoever can join the [convoy] of the proposal that takes a lock goes with it, which delays the others by no further commit.
 //!
 //! Users take turns: when one takes a lock, the first waiting proposal of each other user moves to the front.
 
