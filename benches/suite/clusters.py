@@ -126,8 +126,21 @@ def memory_cgroup(name, limit_bytes):
 @contextlib.contextmanager
 def rushkv(nodes, variables=(), build=None, site=LOOPBACK):
     """`variables` are NAME=VALUE for the nodes. `build` is the directory of the programs, if not of `make build MODE=release`."""
-    program = build / "rushkv" if build else binary("rushkv")
+    address, commands = rushkv_commands(nodes, variables, build, site)
     ctl = build / "rushkvctl" if build else binary("rushkvctl")
+
+    def is_healthy():
+        if site.host(1) != HOST:
+            run([ctl, "-s", address.split(",")[0], "cluster", "init"], ok=None)
+        return run([ctl, "-s", address, "cluster", "health"], ok=None).returncode == 0
+
+    with processes(commands, is_healthy, site) as pids:
+        yield Servers("rushkv", address, pids)
+
+
+def rushkv_commands(nodes, variables=(), build=None, site=LOOPBACK):
+    """Returns the addresses of new nodes, separated by commas, and the command of each node."""
+    program = build / "rushkv" if build else binary("rushkv")
     ports = site.ports(nodes)
     address = ",".join(f"{site.host(number)}:{port}" for number, port in enumerate(ports, 1))
     settings = ["--set", "metrics.addr=off"]
@@ -148,14 +161,7 @@ def rushkv(nodes, variables=(), build=None, site=LOOPBACK):
         ]
         for number, port in enumerate(ports, 1)
     ]
-
-    def is_healthy():
-        if site.host(1) != HOST:
-            run([ctl, "-s", address.split(",")[0], "cluster", "init"], ok=None)
-        return run([ctl, "-s", address, "cluster", "health"], ok=None).returncode == 0
-
-    with processes(commands, is_healthy, site) as pids:
-        yield Servers("rushkv", address, pids)
+    return address, commands
 
 
 @contextlib.contextmanager
@@ -174,6 +180,13 @@ def secured_node():
 @contextlib.contextmanager
 def etcd(nodes, variables=(), site=LOOPBACK):
     """`variables` are NAME=VALUE for the members. Each of etcd's flags has one."""
+    addresses, commands = etcd_commands(nodes, variables, site)
+    with processes(commands, lambda: all(map(is_etcd_healthy, addresses)), site) as pids:
+        yield Servers("etcd", ",".join(addresses), pids)
+
+
+def etcd_commands(nodes, variables=(), site=LOOPBACK):
+    """Returns the address and the command of each new member, as two lists."""
     ports = site.ports(2 * nodes)
     addresses = [f"{site.host(number)}:{port}" for number, port in enumerate(ports[:nodes], 1)]
     peer_urls = {f"node{number}": f"http://{site.host(number)}:{port}" for number, port in enumerate(ports[nodes:], 1)}
@@ -194,8 +207,7 @@ def etcd(nodes, variables=(), site=LOOPBACK):
         command += ["--listen-client-urls", f"http://{address}", "--advertise-client-urls", f"http://{address}"]
         command += ["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]
         commands.append([*command, "--initial-cluster", members])
-    with processes(commands, lambda: all(map(is_etcd_healthy, addresses)), site) as pids:
-        yield Servers("etcd", ",".join(addresses), pids)
+    return addresses, commands
 
 
 def is_etcd_healthy(address):

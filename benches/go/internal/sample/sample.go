@@ -1,4 +1,4 @@
-// Package sample measures the rate and the latency of an operation that threads repeat without a pause.
+// Package sample measures the rate and the latency of an operation that threads repeat without a pause, or at a steady pace.
 package sample
 
 import (
@@ -24,34 +24,82 @@ type Sample struct {
 // Take lets each thread repeat an operation, which gets the number of the thread.
 // One that has started may finish after the end, and that time counts.
 func Take(operation func(context.Context, int) error, threads int, duration time.Duration) Sample {
-	var result Sample
-	var latencies []time.Duration
-	var mu sync.Mutex
+	return TakeTimed(Timed(operation), threads, duration)
+}
+
+// TimedOperation returns its own latency, so that it can leave out its preparation and its cleanup.
+type TimedOperation func(ctx context.Context, thread int) (time.Duration, error)
+
+// Timed counts all of an operation as its latency.
+func Timed(operation func(context.Context, int) error) TimedOperation {
+	return func(ctx context.Context, thread int) (time.Duration, error) {
+		started := time.Now()
+		err := operation(ctx, thread)
+		return time.Since(started), err
+	}
+}
+
+// TakeTimed is Take for an operation that measures itself.
+func TakeTimed(operation TimedOperation, threads int, duration time.Duration) Sample {
+	var results recorder
 	var running sync.WaitGroup
 	start := time.Now()
 	for thread := range threads {
 		running.Go(func() {
-			for started := time.Now(); started.Sub(start) < duration; started = time.Now() {
-				ctx, cancel := context.WithTimeout(context.Background(), timeout)
-				err := operation(ctx, thread)
-				cancel()
-				mu.Lock()
-				if err == nil {
-					latencies = append(latencies, time.Since(started))
-				} else {
-					result.Errors++
-					result.AnError = err.Error()
-				}
-				mu.Unlock()
+			for time.Since(start) < duration {
+				results.run(operation, thread)
 			}
 		})
 	}
 	running.Wait()
-	result.Operations = len(latencies)
-	result.Seconds = time.Since(start).Seconds()
-	if slices.Sort(latencies); len(latencies) > 0 {
-		result.P50 = latencies[len(latencies)/2].Seconds() * 1000
-		result.P99 = latencies[len(latencies)*99/100].Seconds() * 1000
+	return results.summary(time.Since(start))
+}
+
+// TakePaced starts an operation in each interval until stop is closed, without waiting for the earlier ones. So a pause
+// of the servers delays as many operations as it would for independent users.
+func TakePaced(operation TimedOperation, interval time.Duration, stop <-chan struct{}) Sample {
+	var results recorder
+	var running sync.WaitGroup
+	start := time.Now()
+	for ticks := time.Tick(interval); ; {
+		select {
+		case <-ticks:
+			running.Go(func() { results.run(operation, 0) })
+		case <-stop:
+			running.Wait()
+			return results.summary(time.Since(start))
+		}
+	}
+}
+
+// recorder collects the results of concurrent operations.
+type recorder struct {
+	mu        sync.Mutex
+	latencies []time.Duration
+	errors    int
+	anError   string
+}
+
+func (r *recorder) run(operation TimedOperation, thread int) {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	latency, err := operation(ctx, thread)
+	cancel()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if err == nil {
+		r.latencies = append(r.latencies, latency)
+	} else {
+		r.errors++
+		r.anError = err.Error()
+	}
+}
+
+func (r *recorder) summary(elapsed time.Duration) Sample {
+	count := len(r.latencies)
+	result := Sample{Operations: count, Errors: r.errors, AnError: r.anError, Seconds: elapsed.Seconds()}
+	if slices.Sort(r.latencies); count > 0 {
+		result.P50 = r.latencies[count/2].Seconds() * 1000
+		result.P99 = r.latencies[count*99/100].Seconds() * 1000
 	}
 	return result
 }
