@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -11,6 +12,8 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
+
+var errNotFound = errors.New("404 Not Found")
 
 // rushkvHTTP uses the HTTP API of one node.
 type rushkvHTTP struct{ origin string }
@@ -30,7 +33,21 @@ func (r rushkvHTTP) List(ctx context.Context, prefix string) (int, error) {
 }
 
 func (r rushkvHTTP) Count(ctx context.Context, prefix string) (int, error) {
-	return r.readPages(ctx, url.Values{"prefix": {prefix}, "keys_only": {"true"}})
+	for query := (url.Values{"prefix": {prefix}}); ; {
+		var total struct {
+			KeyCount  int    `json:"key_count"`
+			PageToken string `json:"page_token"`
+		}
+		err := receiveJSON(ctx, http.MethodGet, r.origin+"/v1/count?"+query.Encode(), nil, &total)
+		if errors.Is(err, errNotFound) {
+			// An older build can only list the keys.
+			return r.readPages(ctx, url.Values{"prefix": {prefix}, "keys_only": {"true"}})
+		}
+		if err != nil || total.PageToken == "" {
+			return total.KeyCount, err
+		}
+		query.Set("page_token", total.PageToken)
+	}
 }
 
 // readPages returns the number of records in all pages of a list.
@@ -122,8 +139,11 @@ func send(ctx context.Context, method, target string, body []byte) ([]byte, erro
 	}
 	defer response.Body.Close()
 	text, err := io.ReadAll(response.Body)
-	if err == nil && response.StatusCode >= http.StatusMultipleChoices {
-		err = fmt.Errorf("%s %s: %s: %s", method, target, response.Status, text)
+	switch {
+	case response.StatusCode == http.StatusNotFound:
+		return nil, fmt.Errorf("%s %s: %w: %s", method, target, errNotFound, text)
+	case response.StatusCode >= http.StatusMultipleChoices:
+		return nil, fmt.Errorf("%s %s: %s: %s", method, target, response.Status, text)
 	}
 	return text, err
 }
