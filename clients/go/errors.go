@@ -17,7 +17,7 @@ var (
 	ErrConditionFailed = errors.New("condition failed")
 	// ErrUnavailable means that no node has served the call before its deadline. A write had no effect.
 	ErrUnavailable = errors.New("unavailable")
-	// ErrOutcomeUnknown means that a write may have taken effect, or may still do so.
+	// ErrOutcomeUnknown means that a write may have taken effect, or may still do so, or that the deletion of a range is incomplete.
 	ErrOutcomeUnknown = errors.New("outcome unknown")
 	// ErrAccessDenied means that the token is missing or revoked, or lacks the right.
 	ErrAccessDenied = errors.New("access denied")

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"maps"
+	"slices"
 	"strconv"
 	"time"
 
@@ -157,6 +159,58 @@ func ExampleClient_Scan() {
 	// Output:
 	// log/3 c
 	// log/2 b
+}
+
+func ExampleClient_Count() {
+	ctx, kv := connect()
+	defer kv.Close()
+
+	must(kv.Batch(ctx, rushkv.OpPut("tag/1", "red"), rushkv.OpPut("tag/2", "green")))
+	count := must(kv.Count(ctx, rushkv.Prefix("tag/")))
+	fmt.Println(count.Keys, "keys,", count.Bytes, "bytes")
+	// Output:
+	// 2 keys, 18 bytes
+}
+
+func ExampleClient_CountByPrefix() {
+	ctx, kv := connect()
+	defer kv.Close()
+
+	must(kv.Batch(ctx, rushkv.OpPut("files/a/1", ""), rushkv.OpPut("files/a/b/2", ""), rushkv.OpPut("files/index", "")))
+	counts := must(kv.CountByPrefix(ctx, "files/", "/", 1))
+	for _, prefix := range slices.Sorted(maps.Keys(counts)) {
+		fmt.Println(prefix, counts[prefix].Keys)
+	}
+	// Output:
+	// files/ 1
+	// files/a/ 2
+}
+
+func ExampleClient_DeleteRange() {
+	ctx, kv := connect()
+	defer kv.Close()
+
+	must(kv.Batch(ctx, rushkv.OpPut("cache/1", ""), rushkv.OpPut("cache/2", "")))
+	fmt.Println(must(kv.DeleteRange(ctx, rushkv.Prefix("cache/"))))
+	// Output:
+	// 2
+}
+
+func ExampleClient_ResumeDeletion() {
+	ctx, kv := connect()
+	defer kv.Close()
+
+	drafts := rushkv.Prefix("drafts/")
+	must(kv.Put(ctx, "drafts/old", ""))
+	token := must(kv.BeginDeletion(ctx, drafts)).Token()
+	must(kv.Put(ctx, "drafts/new", ""))
+
+	// This also works in another process, and keeps the key that was written after the beginning.
+	fmt.Println("deleted:", must(kv.ResumeDeletion(drafts, token).Finish(ctx)))
+	fmt.Println("kept:", must(kv.Count(ctx, drafts)).Keys)
+	// Output:
+	// deleted: 1
+	// kept: 1
 }
 
 func ExampleClient_Txn() {

@@ -87,6 +87,7 @@ func TestAPinnedCallDoesNotReachTheNextCluster(t *testing.T) {
 	pinned := rushkv.WithClusterID(t.Context(), first)
 	must(kv.Put(pinned, "old", ""))
 	watcher := must(kv.Watch(pinned, rushkv.Keys{}, rushkv.WithChangesOnly()))
+	deletion := must(kv.BeginDeletion(pinned, rushkv.Key("old")))
 
 	node := cluster.Nodes[0]
 	node.Kill()
@@ -95,6 +96,10 @@ func TestAPinnedCallDoesNotReachTheNextCluster(t *testing.T) {
 	wantError(t, errOf(kv.Get(pinned, "old")), rushkv.ErrClusterChanged)
 	wantError(t, errOf(kv.Put(pinned, "new", "")), rushkv.ErrClusterChanged)
 	wantError(t, errOf(kv.GetMany(pinned, "old")), rushkv.ErrClusterChanged)
+	wantError(t, errOf(kv.Count(pinned, rushkv.Keys{})), rushkv.ErrClusterChanged)
+	wantError(t, deletion.Step(pinned), rushkv.ErrClusterChanged)
+	// The token names its cluster, too.
+	wantError(t, kv.ResumeDeletion(rushkv.Key("old"), deletion.Token()).Step(t.Context()), rushkv.ErrInvalidArgument)
 	wantError(t, errOf(watcher.Next(t.Context())), rushkv.ErrClusterChanged)
 	for _, err := range kv.Scan(pinned, rushkv.Keys{}) {
 		wantError(t, err, rushkv.ErrClusterChanged)

@@ -32,6 +32,7 @@ const (
 	OutcomeUnknown     = "OUTCOME_UNKNOWN"
 	RequestForgotten   = "REQUEST_FORGOTTEN"
 	SnapshotExpired    = "SNAPSHOT_EXPIRED"
+	Unimplemented      = "UNIMPLEMENTED"
 	Internal           = "INTERNAL"
 )
 
