@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use crate::call::Call;
 use crate::connections::Connections;
+use crate::deletion::{Deletion, with_upgrade_hint};
 use crate::feed::Feed;
 use crate::leases::{Lock, Registration};
 use crate::live_map::LiveMap;
@@ -143,6 +144,32 @@ impl Client {
         let records =
             self.of_this_process()?.scan(ScanOptions { start, end, limit, keys_only, reverse, stale });
         Ok(Feed::new(records.map(|record| record.map(values::record)), self.timeout))
+    }
+
+    fn count(&self, range: Range) -> PyResult<Call> {
+        self.call(|client| async move {
+            client.count(keys(range)).await.map(values::count).map_err(with_upgrade_hint)
+        })
+    }
+
+    fn count_by_prefix(&self, prefix: Bytes, separator: Bytes, depth: u32) -> PyResult<Call> {
+        self.call(|client| async move {
+            let counts = client.count_by_prefix(prefix, separator, depth).await.map_err(with_upgrade_hint)?;
+            Ok(Vec::from_iter(counts.into_iter().map(|(prefix, count)| (prefix, values::count(count)))))
+        })
+    }
+
+    /// Returns the deletion, and its first token.
+    fn begin_deletion(&self, range: Range) -> PyResult<Call> {
+        self.call(|client| async move {
+            let deletion = client.begin_deletion(keys(range)).await.map_err(with_upgrade_hint)?;
+            let token = deletion.token().clone();
+            Ok((Deletion::new(deletion, client.timeout()), token))
+        })
+    }
+
+    fn resume_deletion(&self, range: Range, token: Bytes) -> PyResult<Deletion> {
+        Ok(Deletion::new(self.of_this_process()?.resume_deletion(keys(range), token), self.timeout))
     }
 
     fn watch(&self, range: Range, position: Bytes, flags: (bool, bool, bool)) -> PyResult<Call> {

@@ -10,6 +10,7 @@
 mod call;
 mod client;
 mod connections;
+mod deletion;
 mod feed;
 mod leases;
 mod live_map;
@@ -28,6 +29,7 @@ mod _native {
         call::{Call, Waker},
         client::Client,
         connections::{after_fork, before_exit, before_fork},
+        deletion::Deletion,
         feed::Feed,
         leases::{Lock, Registration},
         live_map::LiveMap,

@@ -5,7 +5,7 @@ use pyo3::IntoPyObjectExt as _;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 use rushkv_client::error::{Error, Happened, Result};
-use rushkv_client::{Event, EventKind, OpResult, Outcome, Record};
+use rushkv_client::{Count, Event, EventKind, OpResult, Outcome, Record};
 
 /// A value that the thread with the GIL can convert.
 pub type Output = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
@@ -57,6 +57,10 @@ pub type OutcomeFields = (bool, u64, u64, String, Option<i64>);
 
 pub fn outcome(Outcome { existed, revision, version, etag, sum, .. }: Outcome) -> OutcomeFields {
     (existed, revision, version, etag.map(|etag| etag.to_wire()).unwrap_or_default(), sum)
+}
+
+pub fn count(Count { keys, bytes }: Count) -> (u64, u64) {
+    (keys, bytes)
 }
 
 pub type EventFields = (&'static str, RecordFields, u64);

@@ -11,7 +11,7 @@
 
 from . import asyncio as asyncio
 from ._arguments import Key, Seconds, Value
-from ._blocking import Client, LiveMap, Lock, Records, Registration, Snapshot, Transaction, Watch, connect
+from ._blocking import Client, Deletion, LiveMap, Lock, Records, Registration, Snapshot, Transaction, Watch, connect
 from ._errors import (
     AccessDenied,
     BatchFailed,
@@ -43,7 +43,7 @@ from ._operations import (
     Touch,
     Write,
 )
-from ._values import Call, Event, Outcome, Record, TxnResult
+from ._values import Call, Count, Event, Outcome, Record, TxnResult
 
 __all__ = [
     "Absent",
@@ -54,7 +54,9 @@ __all__ = [
     "Client",
     "Condition",
     "ConditionFailed",
+    "Count",
     "Delete",
+    "Deletion",
     "Error",
     "Event",
     "Exists",

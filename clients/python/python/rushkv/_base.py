@@ -206,6 +206,15 @@ class BaseClient:
         flags = (flag("keys_only", keys_only), flag("reverse", reverse), flag("stale", stale))
         return self._native.scan(keys, _scan_limit(limit), flags)
 
+    def _count_by_prefix(self, prefix: Key, separator: Key, depth: int) -> _native.Call[list[tuple[bytes, Fields]]]:
+        return self._native.count_by_prefix(
+            binary("prefix", prefix), binary("separator", separator), integer("depth", depth, 1, 2**32 - 1)
+        )
+
+    def _resume_deletion(self, keys: tuple[bytes, bytes], token: bytes) -> tuple[_native.Deletion, bytes]:
+        token = binary("token", token)
+        return self._native.resume_deletion(keys, token), token
+
     def _snapshot(
         self, prefixes: tuple[Key, ...], keys: Iterable[Key] | None, start: Key | None, end: Key | None
     ) -> _native.Call[_native.Snapshot]:
@@ -521,6 +530,31 @@ class BaseRegistration:
     def losses(self) -> int:
         """How often the key was deleted or overwritten, or could not be renewed in time."""
         return self._native.losses()
+
+
+class BaseDeletion:
+    def __init__(self, client: BaseClient, native: _native.Deletion, token: bytes) -> None:
+        self._client, self._native = client, native
+        # One attribute, so that an exception from a signal handler can't separate the token from its number.
+        self._progress = (token, 0)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        raise TypeError("a deletion can't be pickled; pass its token, and call resume_deletion there")
+
+    @property
+    def token(self) -> bytes:
+        """What `resume_deletion` needs. It is empty once the deletion is complete."""
+        return self._progress[0]
+
+    @property
+    def deleted(self) -> int:
+        """The number of keys that were deleted up to the last step. After `resume_deletion`, it is 0 until the first step."""
+        return self._progress[1]
+
+    @property
+    def complete(self) -> bool:
+        """Whether all steps were made."""
+        return not self.token
 
 
 class BaseSnapshot:

@@ -44,6 +44,18 @@ class Outcome(NamedTuple):
     sum: int | None
 
 
+class Count(NamedTuple):
+    """The result of `count`.
+
+    Attributes:
+        keys: The number of keys.
+        bytes: The size of these keys and their values.
+    """
+
+    keys: int
+    bytes: int
+
+
 class Event(NamedTuple):
     """A present record, or a change.
 
@@ -64,7 +76,8 @@ class Call(NamedTuple):
     """The argument of the hook `on_call`.
 
     Attributes:
-        operation: The name of the method, such as `"put"`. `get_record` and `exists` count as `"get"`.
+        operation: The name of the method, such as `"put"`. `get_record` and `exists` count as `"get"`, `count_by_prefix`
+            as `"count"`, and `begin_deletion` and the methods of a `Deletion` as `"delete_range"`.
         key: Its key, or None if it has none or several.
     """
 

@@ -32,6 +32,7 @@ from ._arguments import (
 from ._base import (
     NOTHING_YET,
     BaseClient,
+    BaseDeletion,
     BaseLiveMap,
     BaseLock,
     BaseRecords,
@@ -56,10 +57,21 @@ from ._operations import (
     batch_outcomes,
     txn_scan_limit,
 )
-from ._values import Event, Outcome, Record, TxnResult, record_or_none
+from ._values import Count, Event, Outcome, Record, TxnResult, record_or_none
 from ._waiting import wait_for
 
-__all__ = ["Client", "LiveMap", "Lock", "Records", "Registration", "Snapshot", "Transaction", "Watch", "connect"]
+__all__ = [
+    "Client",
+    "Deletion",
+    "LiveMap",
+    "Lock",
+    "Records",
+    "Registration",
+    "Snapshot",
+    "Transaction",
+    "Watch",
+    "connect",
+]
 
 _T = TypeVar("_T")
 
@@ -209,6 +221,51 @@ class Client(BaseClient):
         records.
         """
         return Records(self, self._scan(key_range(prefix, start, end), limit, keys_only, reverse, stale))
+
+    async def count(self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None) -> Count:
+        """Count the keys with a prefix, or from `start` up to but not including `end`, and their bytes.
+
+        Keys that are created or deleted meanwhile may or may not be counted. The timeout limits each step, not the whole count.
+        """
+        keys = key_range(prefix, start, end)
+        with self._observe("count"):
+            return Count._make(await wait_for(self._native.count(keys)))
+
+    async def count_by_prefix(self, prefix: Key = "", *, separator: Key = "/", depth: int = 1) -> dict[bytes, Count]:
+        """Like `count`, but separately for each longer prefix that adds up to `depth` separators, in the order of the prefixes.
+
+        Each key counts only for the longest of its prefixes, which may be `prefix` itself.
+        """
+        call = self._count_by_prefix(prefix, separator, depth)
+        with self._observe("count"):
+            return {longer: Count._make(fields) for longer, fields in await wait_for(call)}
+
+    async def delete_range(self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None) -> int:
+        """Delete the keys with a prefix, or from `start` up to but not including `end`, and return their number.
+
+        Keys that are written after the call has begun are kept. The others are deleted in small steps, so readers can see a part
+        of them. The timeout limits each step. To continue after a failure or an interruption, use `begin_deletion` instead.
+
+        Raises:
+            InvalidArgument: The range is empty, or is not named. To delete all keys, pass `start=b"\\0"`.
+            OutcomeUnknown: The deletion is incomplete. Its `metadata["deleted"]` has the number so far.
+        """
+        keys = key_range(prefix, start, end)
+        with self._observe("delete_range"):
+            deletion = Deletion(self, *await wait_for(self._native.begin_deletion(keys)))
+            return await deletion._finish()
+
+    async def begin_deletion(self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None) -> Deletion:
+        """Like `delete_range`, but only fix the moment after which written keys are kept. Nothing is deleted yet."""
+        keys = key_range(prefix, start, end)
+        with self._observe("delete_range"):
+            return Deletion(self, *await wait_for(self._native.begin_deletion(keys)))
+
+    def resume_deletion(
+        self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None, token: bytes
+    ) -> Deletion:
+        """Continue a deletion of the same keys from any `token` that it has had, also in another process. This makes no call."""
+        return Deletion(self, *self._resume_deletion(key_range(prefix, start, end), token))
 
     async def txn(
         self, *, when: Iterable[Condition] = (), then: Iterable[Operation] = (), otherwise: Iterable[Operation] = ()
@@ -388,6 +445,32 @@ class Records(BaseRecords):
 
     async def __aexit__(self, *_: object) -> None:
         self.close()
+
+
+class Deletion(BaseDeletion):
+    """The result of `begin_deletion` and `resume_deletion`. After an error or a cancellation, you can call its methods again.
+
+    A forked child can't use it, but can resume it from its `token`.
+
+    Its methods can raise:
+        OutcomeUnknown: Some keys were deleted, or may have been. Its `metadata["deleted"]` has the number so far.
+        InvalidArgument: The token is damaged, or belongs to other keys or another cluster.
+    """
+
+    async def step(self) -> None:
+        """Delete keys for up to a second, unless the deletion is complete."""
+        with self._client._observe("delete_range"):
+            self._progress = await wait_for(self._native.step())
+
+    async def finish(self) -> int:
+        """Make all remaining steps, and return the number of deleted keys, including those before the token."""
+        with self._client._observe("delete_range"):
+            return await self._finish()
+
+    async def _finish(self) -> int:
+        while not self.complete:
+            self._progress = await wait_for(self._native.step())
+        return self.deleted
 
 
 class Watch(BaseWatch):
