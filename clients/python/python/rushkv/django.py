@@ -381,7 +381,7 @@ class Cache(BaseCache):  # type: ignore[misc]
         if self.key_func is default_key_func and type(self).make_key is BaseCache.make_key:
             starts = [f"{self.key_prefix}:".encode(errors="surrogatepass"), _HASHED]
         for start in starts:
-            self._delete_all(record.key for record in self.client.scan(self._prefix + start, keys_only=True))
+            self.client.delete_range(self._prefix + start)
 
     def _delete_all(self, keys: Iterable[bytes]) -> None:
         for chunk in _chunks(keys):

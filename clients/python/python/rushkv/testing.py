@@ -17,14 +17,10 @@ import time
 
 from . import _environment
 from ._blocking import connect
-from ._operations import Delete
 from ._text import path_variable
 
 # This allows for a machine that runs other work.
 _WAIT_SECONDS_MAX = 120
-
-# Even the longest keys then fit into a batch.
-_BATCH_KEYS = 500
 
 # Its input ends with the process of the tests, even if that is killed.
 _CLEANER = 'read _; kill -9 "$0"; sleep 1; rm -rf "$1"'
@@ -100,10 +96,8 @@ class Node:
 
     def clear(self) -> None:
         """Delete all keys."""
-        client = connect(self.url, timeout=_WAIT_SECONDS_MAX)
-        keys = [record.key for record in client.scan(keys_only=True)]
-        for start in range(0, len(keys), _BATCH_KEYS):
-            client.batch(map(Delete, keys[start : start + _BATCH_KEYS]))
+        # The node refuses a range without bounds, so this one starts at the lowest key.
+        connect(self.url, timeout=_WAIT_SECONDS_MAX).delete_range(start=b"\0")
 
     def close(self) -> None:
         """Kill the node, and delete its data."""
