@@ -25,13 +25,16 @@ def test_the_hook_sees_each_call_once_and_the_log_nothing(proxied, connect, key)
     client.call("txn", when=[["exists", key]], then=[], otherwise=[])
     client.call("transfer", **{"from": "alice", "to": "bob"})
     client.call("list", start=key, end=key + "z")
+    for op in ("count", "delete_range"):
+        client.call(op, start=key, end=key + "z")
     for op in ("snapshot", "watch", "live_map"):
         client.open(op, prefix=key)
     client.open("register", key="me", value="", ttl=WAIT_MAX)
     client.open("lock", key="lock", ttl=WAIT_MAX)
     # The holder has begun to watch its key by then.
     time.sleep(0.5)
-    expected = "put add touch persist delete get get_many batch txn transact scan snapshot watch live_map register lock"
+    expected = "put add touch persist delete get get_many batch txn transact scan count delete_range"
+    expected += " snapshot watch live_map register lock"
     calls = client.call("calls")
     # Each wait for records is a call, and the end of the scan may need one.
     assert [call for at, call in enumerate(calls) if calls[at - 1 : at + 1] != ["scan", "scan"]] == expected.split()

@@ -119,6 +119,17 @@ async def run(request):
         case "list", _:
             records = kv.scan(**pick(request, "start", "end", "limit", "keys_only", "reverse", "stale"))
             return [[record.key.decode(), record.value.decode()] async for record in records]
+        case "count", _:
+            return await kv.count(**pick(request, "start", "end"))
+        case "count_by_prefix", _:
+            counts = await kv.count_by_prefix(**pick(request, "prefix", "separator", "depth"))
+            return {prefix.decode(): count for prefix, count in counts.items()}
+        case "delete_range", _:
+            return await kv.delete_range(**pick(request, "start", "end"))
+        case "begin_deletion", _:
+            return list((await kv.begin_deletion(**pick(request, "start", "end"))).token)
+        case "resume_deletion", _:
+            return await kv.resume_deletion(**pick(request, "start", "end"), token=bytes(request["token"])).finish()
         case "live_map", _:
             handles[handle] = await kv.live_map(request["prefix"])
         case "lookup", live_map:

@@ -44,6 +44,10 @@ type request struct {
 	Limit                           int
 	Stale, Reverse, Touches, Synced bool
 	KeysOnly                        bool `json:"keys_only"`
+
+	Separator string
+	Depth     int
+	Token     []byte
 }
 
 // pausedScan returns the next record of a scan.
@@ -121,6 +125,17 @@ func (d *driver) run(ctx context.Context, r request) (any, error) {
 		return d.getMany(ctx, r)
 	case "list":
 		return d.list(ctx, r)
+	case "count":
+		count, err := d.kv.Count(ctx, rushkv.Range(r.Start, r.End))
+		return pairOf(count), err
+	case "count_by_prefix":
+		return d.countByPrefix(ctx, r)
+	case "delete_range":
+		return d.kv.DeleteRange(ctx, rushkv.Range(r.Start, r.End))
+	case "begin_deletion":
+		return d.beginDeletion(ctx, r)
+	case "resume_deletion":
+		return d.kv.ResumeDeletion(rushkv.Range(r.Start, r.End), r.Token).Finish(ctx)
 	case "live_map":
 		liveMap, err := d.kv.LiveMap(context.Background(), rushkv.Prefix(r.Prefix))
 		d.handles.Store(r.Handle, liveMap)

@@ -2,6 +2,7 @@
 
 mod journal;
 mod options;
+mod ranges;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -89,6 +90,11 @@ async fn run(client: &Client, request: &Request, handles: &Handles) -> Result<Va
         ("record", _) => return options::record(client, request).await,
         ("get_many", _) => return options::get_many(client, request).await,
         ("list", _) => return options::list(client, request).await,
+        ("count", _) => return ranges::count(client, request).await,
+        ("count_by_prefix", _) => return ranges::count_by_prefix(client, request).await,
+        ("delete_range", _) => return ranges::delete_range(client, request).await,
+        ("begin_deletion", _) => return ranges::begin_deletion(client, request).await,
+        ("resume_deletion", _) => return ranges::resume_deletion(client, request).await,
         ("live_map", _) => {
             keep(Handle::LiveMap(client.live_map(Keys::prefix(request.text("prefix"))).await?))
         }
