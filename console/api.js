@@ -24,16 +24,33 @@ async function send(path, options) {
   return response;
 }
 
-async function call(path, body, timeoutMs = TIMEOUT_MS) {
-  const options = { method: body ? "POST" : "GET", body: JSON.stringify(body), signal: AbortSignal.timeout(timeoutMs) };
+async function call(path, body, { timeoutMs = TIMEOUT_MS, signal } = {}) {
+  const signals = [AbortSignal.timeout(timeoutMs), signal].filter(Boolean);
+  const options = { method: body ? "POST" : "GET", body: JSON.stringify(body), signal: AbortSignal.any(signals) };
   return (await send(path, options)).json().catch(lost);
 }
 
 /** Uses the URL-safe alphabet of Base64, because escapes would make the URL of a long key too long. */
 const query = (parameters) => String(new URLSearchParams(parameters)).replaceAll("%2B", "-").replaceAll("%2F", "_");
 
-export const rpc = (method, body = {}, timeoutMs) => call(`rpc/${method}`, body, timeoutMs);
+export const rpc = (method, body = {}, timeoutMs) => call(`rpc/${method}`, body, { timeoutMs });
 export const scan = (parameters) => call(`kv?${query({ timeout: "4s", ...parameters })}`);
+
+/**
+ * Yields the response of each step of a count, until it is complete or the signal aborts.
+ * @param {string} prefix
+ * @param {string} separator
+ * @param {AbortSignal} signal
+ */
+export async function* countSteps(prefix, separator, signal) {
+  const parameters = { prefix_base64: btoa(prefix), separator_base64: btoa(separator), timeout: "4s" };
+  let token = "";
+  do {
+    const step = await call(`count?${query({ ...parameters, page_token: token })}`, undefined, { signal });
+    yield step;
+    token = step.page_token;
+  } while (token);
+}
 
 // Single keys go into batches, whose JSON carries binary keys and the whole record.
 

@@ -1,11 +1,11 @@
 // The keys as a tree, whose levels end with "/" or ":". One branch is open at a time.
 
-import { live, scan, untilChanged } from "../api.js";
+import { countSteps, live, scan, untilChanged } from "../api.js";
 import { field, fromEscaped, prefixEnd } from "../bytes.js";
-import { h, keep } from "../dom.js";
-import { shellWords } from "../format.js";
+import { h, keep, update } from "../dom.js";
+import { count, shellWords, size } from "../format.js";
 import { may, prefixes, session } from "../session.js";
-import { bytesOfKey, command, go, heading, keyInput, keyText, keysLink, limitsOf, loaded, missing, placeholder, submit, typedKey } from "../widgets.js";
+import { bytesOfKey, command, go, heading, keyInput, keyText, keysLink, limitsOf, loaded, missing, notice, placeholder, submit, typedKey } from "../widgets.js";
 import { newRecord, record } from "./record.js";
 
 const PAGE = 50;
@@ -32,6 +32,60 @@ async function children(prefix, from) {
   return [...found.values()];
 }
 
+/** @typedef {{ keys: number, bytes: number }} Amount The bytes are those of keys and values. */
+
+/**
+ * Counts the keys with a prefix, and those of each of its branches. It keeps no other branches, because there may be millions.
+ * @param {string} prefix
+ * @param {string[]} paths The branches.
+ * @param {AbortSignal} signal
+ * @param {(progress: string) => void} report
+ * @returns {Promise<{ total: Amount, branches: Map<string, Amount> }>}
+ */
+async function countBranches(prefix, paths, signal, report) {
+  const branches = new Map(paths.map((path) => [path, { keys: 0, bytes: 0 }]));
+  // A count has one separator, so a level with both kinds of branches needs two passes.
+  const separators = paths.length ? [...new Set(paths.map((path) => path.at(-1)))] : [""];
+  let total;
+  for (const [pass, separator] of separators.entries()) {
+    for await (const step of countSteps(prefix, separator, signal)) {
+      // The total includes the earlier steps, but the prefixes do not.
+      total = { keys: step.key_count, bytes: step.data_bytes };
+      for (const part of step.prefixes) {
+        const amount = branches.get(field(part, "prefix"));
+        if (!amount) continue;
+        amount.keys += part.key_count;
+        amount.bytes += part.data_bytes;
+      }
+      report(`${count(total.keys, "key")} so far${separators.length > 1 ? `, pass ${pass + 1} of ${separators.length}` : ""}`);
+    }
+  }
+  return { total, branches };
+}
+
+/** @param {Amount} amount */
+const amountText = ({ keys, bytes }) => `${count(keys, "key")}, ${size(bytes)}`;
+
+/** A count reads all keys below the prefix, and raises the cluster version after an upgrade. So only the user starts it. */
+function counter(state, prefix, found) {
+  const onclick = submit(state, async () => {
+    update(state, { result: undefined, progress: "" });
+    const paths = found.slice(0, PAGE).filter((it) => it.isBranch).map((it) => it.path);
+    const result = await countBranches(prefix, paths, state.signal, (progress) => update(state, { progress }));
+    update(state, { result });
+  });
+  const title = "Count the keys and bytes of this prefix and its branches. This reads all its keys.";
+  const status = state.isBusy ? `Counting… ${state.progress ?? ""}` : state.result && `${amountText(state.result.total)} in total`;
+  return [
+    h(
+      "div.line",
+      h("button", { onclick, title, disabled: !found || !!session.error }, "Count keys"),
+      h("span.muted", { role: "status" }, status),
+    ),
+    state.error && notice("bad", `The keys can't be counted: ${state.error.message}`),
+  ];
+}
+
 export function emptyStore() {
   const token = location.protocol === "https:" ? CREDENTIALS : "";
   const url = shellWords(new URL("v1/kv/greeting", location.href).href);
@@ -47,11 +101,12 @@ function entry(symbol, label, place, isCurrent) {
   return h("a", attributes, h("span", { "aria-hidden": true }, symbol), h("span.key", label));
 }
 
-function level(found, { prefix, from, key }) {
+function level(found, { prefix, from, key }, amounts) {
   const item = ({ path, isBranch }) => {
     const label = keyText(path, { start: path === prefix ? 0 : prefix.length, max: LABEL_MAX });
     const content = isBranch ? entry("▸", label, { prefix: path }) : entry("·", label, { prefix, from, key: path }, path === key);
-    return h("li", { key: path }, content);
+    const amount = amounts?.get(path);
+    return h(amount ? "li.counted" : "li", { key: path }, content, amount && h("span.muted", amountText(amount)));
   };
   return h(
     "ul",
@@ -93,6 +148,8 @@ export function keys({ prefix = "", from = "", key = "", create }) {
   const list = listing(place);
   const search = keep(`search ${prefix}`, () => typedKey(place.prefix));
   const onsubmit = submit(search, async () => go(keysLink({ prefix: bytesOfKey(search) })));
+  // The signal ends a count when the user leaves this page of the tree.
+  const counting = keep(`count ${JSON.stringify([prefix, from])}`, (signal) => ({ signal }));
   const mayCreate = prefixes("write").length > 0;
   const onclick = () => go(keysLink({ prefix: place.prefix, create: true }));
   return [
@@ -107,7 +164,8 @@ export function keys({ prefix = "", from = "", key = "", create }) {
       h(
         "section.card",
         h("form.line", { onsubmit }, keyInput(search, { "aria-label": "Prefix", placeholder: "Prefix" }), h("button", "Go")),
-        tree(place.prefix, list && loaded(list, (found) => level(found, place))),
+        may("read", place.prefix) && counter(counting, place.prefix, list.data),
+        tree(place.prefix, list && loaded(list, (found) => level(found, place, counting.result?.branches))),
       ),
       h("section.card", details(place, list)),
     ),

@@ -98,6 +98,47 @@ async function theTreeSkipsLargeBranches() {
   await see("7b 22 6e");
 }
 
+async function countsStartOnRequestAndStopWithTheirPage() {
+  const isCount = (url) => url.includes("/v1/count?");
+  const counts = [];
+  page.on("request", (request) => isCount(request.url()) && counts.push(request));
+  const amountOf = (branch) => page.locator("li.counted", { has: page.getByRole("link", { name: branch, exact: true }) }).locator("> span");
+  const keys = ["du/a/1", "du/a/b:2", "du/c:d/3", "du/top", "du/\xff/4"];
+  await putAll(keys.map((key) => ({ key_base64: btoa(key), value: "123" })));
+  await visit("keys?prefix=du/");
+  await see("top");
+  assert.equal(counts.length, 0);
+  await button("Count keys").click();
+  await see("5 keys, 49 B in total");
+  const shown = await Promise.all(["a/", "c:", String.raw`\xff/`].map((branch) => amountOf(branch).textContent()));
+  assert.deepEqual(shown, ["2 keys, 20 B", "1 key, 11 B", "1 key, 9 B"]);
+  await inspect("counted");
+  await follow("a/");
+  await follow("b:");
+  await follow("2");
+  await button("Count keys").click();
+  await see("1 key, 11 B in total");
+
+  // A real node would need millions of keys for a second step. A call without an answer in this list hangs.
+  const step = (key_count, page_token) => ({ json: { key_count, data_bytes: 0, prefixes: [{ prefix: "du/a/b:", key_count: 1000, data_bytes: 1024 }], page_token } });
+  const answers = [step(1000, "next"), step(2000), { status: 409, json: { detail: "upgrade these nodes", reason: "CLUSTER_REFUSED" } }, step(1000, "next")];
+  await page.route("**/v1/count?*", (route) => answers.length && route.fulfill(answers.shift()));
+  await visit("keys?prefix=du/a/");
+  await page.locator(".tree a[href*='key=du%2Fa%2F1']").waitFor();
+  await button("Count keys").click();
+  assert.equal(await amountOf("b:").textContent(), "2,000 keys, 2 KiB");
+  assert.match(counts.at(-1).url(), /page_token=next/);
+  await button("Count keys").click();
+  await see("The keys can't be counted: upgrade these nodes");
+  await Promise.all([page.waitForRequest(/page_token=next/), button("Count keys").click()]);
+  await see("Counting… 1,000 keys so far");
+  // The limit is below the timeout of a call, which would end it, too.
+  const isAborted = page.waitForEvent("requestfailed", { predicate: (request) => isCount(request.url()), timeout: 10_000 });
+  await Promise.all([isAborted, visit("keys?prefix=user:")]);
+  await page.unroute("**/v1/count?*");
+  await api("POST", "batch-write", { operations: keys.map((key) => ({ delete: { key_base64: btoa(key) } })) });
+}
+
 async function editsOverwriteNobody() {
   await button("New key").press("Enter");
   await input("Key").fill("greeting");
@@ -275,7 +316,12 @@ async function usersWithFewerRights() {
     await see(`lacks the right ${right}`);
   }
   await inspect("forbidden");
-  for (const name of ["Keys", "app/", "b"]) await follow(name);
+  await follow("Keys");
+  await see("app/");
+  assert.equal(await button("Count keys").count(), 0);
+  for (const name of ["app/", "b"]) await follow(name);
+  await button("Count keys").click();
+  await see("1 key, 13 B in total");
   await see("readable");
   await api("POST", "rpc/Users/RemoveUser", { user: "app" });
   await see("was revoked");
@@ -341,8 +387,8 @@ async function main() {
   page.on("dialog", (dialog) => complaints.push("a script in a key or value has run") && dialog.dismiss());
   page.on("console", (it) => it.type() === "error" && !it.text().includes("Failed to load") && complaints.push(it.text()));
   page.on("request", (it) => (!it.url().startsWith(base) || it.url().includes("rushkv-token")) && complaints.push(it.url()));
-  const common = [anEmptyStore, theTreeSkipsLargeBranches, editsOverwriteNobody, whatIsShownCanBeTypedBack];
-  common.push(hostileKeysAndValues, topAndQuotas, drainingUsersAndAuditLog);
+  const common = [anEmptyStore, theTreeSkipsLargeBranches, countsStartOnRequestAndStopWithTheirPage, editsOverwriteNobody];
+  common.push(whatIsShownCanBeTypedBack, hostileKeysAndValues, topAndQuotas, drainingUsersAndAuditLog);
   const steps = tokens.admin ? [signingIn, ...common, usersWithFewerRights] : [...common, foreignPagesGetNothing];
   try {
     await visit("");
