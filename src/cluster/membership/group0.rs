@@ -75,7 +75,7 @@ impl Membership {
             (None, None) => {}
         }
         if let Some(me) = self.view.local_member() {
-            me.meta.elect_if_alone().await;
+            me.meta.elect_if_due().await;
         }
         Ok(())
     }

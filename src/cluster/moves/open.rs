@@ -141,9 +141,9 @@ impl Reconciler {
         }
         if is_new {
             crash_point::reached("bootstrap.partition-created");
-            group.start_first_election(initial.first() == Some(&replica)).await;
+            group.start_first_election(initial.first() == Some(&replica));
         } else {
-            group.elect_if_alone().await;
+            group.elect_if_due().await;
         }
         self.supervisor.spawn(kv::expire(group.clone(), totals.clone(), self.removal_schedule.clone()));
         let replica = Arc::new(LocalReplica::new(group, totals, feed));

@@ -13,7 +13,7 @@ use crate::raft::Role;
 use crate::supervisor::{Ending, Pulse};
 
 /// Interval between checks while a partition has no range. It is short because clients are waiting for the range.
-const PAUSE: Duration = Duration::from_millis(50);
+const PAUSE: Duration = Duration::from_millis(20);
 
 /// Maximum interval between checks otherwise. A change in group 0 triggers a check immediately.
 const PAUSE_MAX: Duration = Duration::from_secs(10);

@@ -35,15 +35,14 @@ pub async fn create_log(log: wal::Log, voters: &[ReplicaId]) -> Result<bool, Ope
 
 impl Group {
     /// Starts the first election of a new group: now if this replica is preferred, or else if no leader appears.
-    pub async fn start_first_election(&self, is_preferred: bool) {
+    pub fn start_first_election(&self, is_preferred: bool) {
         if !self.may_lead() {
             return;
         }
         let raft = self.raft.clone();
         raft.runtime_config().elect(is_preferred);
         if is_preferred {
-            // An error means that the group has stopped, which `Group::stopped` reports.
-            return drop(raft.trigger().elect(false).await);
+            return self.campaign();
         }
 
         runtime::spawn(async move {

@@ -1,11 +1,70 @@
 //! Configures openraft, including the heartbeat and election timeouts, and counts the elections that a replica wins.
+//!
+//! These timeouts find a leader that has failed. A new group has none, and a leader that has restarted knows that its term is over.
+//! So one replica *campaigns* at once then. It only asks for pre-votes, which disturb no other leader.
 
 use std::time::Duration;
 
+use openraft::raft::{VoteRequest, VoteResponse};
 use rushkv_base::runtime;
 use rushkv_base::types::LogKey;
 
+use super::Group;
 use super::status::{Changes, Role};
+use crate::types::{TypeConfig, Vote};
+
+/// A campaign is repeated at this interval, because the other replicas may still be starting. After that, the timeouts take over.
+const CAMPAIGN_PAUSE: Duration = Duration::from_millis(25);
+const CAMPAIGN_ROUNDS: u32 = 80;
+
+impl Group {
+    /// Asks for pre-votes until the group has a leader. Only one replica of a group should do so, or they would split the votes.
+    pub fn campaign(&self) {
+        let group = self.clone();
+        runtime::spawn(async move {
+            for _ in 0..CAMPAIGN_ROUNDS {
+                let status = group.status();
+                if status.leader.is_some() || !group.may_lead() {
+                    return;
+                }
+                // Another round would end an election that is waiting for the disks. An error means that the group has stopped.
+                if status.role != Role::Candidate && group.raft.trigger().elect(true).await.is_err() {
+                    return;
+                }
+                tokio::time::sleep(CAMPAIGN_PAUSE).await;
+            }
+        });
+    }
+
+    /// Starts an election without waiting for a timeout, if this replica is the only voter, or has led before its restart.
+    pub async fn elect_if_due(&self) {
+        if !self.may_lead() {
+            return;
+        }
+        self.raft.runtime_config().elect(true);
+        let status = self.status();
+        let has_led = |vote: Vote| vote.committed && vote.leader_id.voted_for == self.key.replica.0;
+        if status.voters == [self.key.replica] && status.role != Role::Leader {
+            // Ignore the error: it means that the group has stopped, and `Group::stopped` reports the reason.
+            let _ = self.raft.trigger().elect(false).await;
+        } else if self.log_store.vote().is_some_and(has_led) {
+            self.campaign();
+        }
+    }
+}
+
+/// Returns whether a pre-vote comes from the leader that the answering replica follows, with a log that is long enough. openraft
+/// would grant it a vote, but refuses the pre-vote to protect that very leader.
+pub(super) fn is_from_own_leader(
+    request: &VoteRequest<TypeConfig>,
+    answer: &VoteResponse<TypeConfig>,
+) -> bool {
+    let (candidate, leader) = (request.vote.leader_id, answer.vote.leader_id);
+    answer.vote.committed
+        && candidate.voted_for == leader.voted_for
+        && candidate.term > leader.term
+        && request.last_log_id >= answer.last_log_id
+}
 
 /// Returns the configuration for openraft. It implements invariants 1, 7, 16 and 20.
 pub(super) fn config(key: LogKey) -> openraft::Config {

@@ -6,6 +6,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::condition::{Log, Vote};
+use super::election::is_from_own_leader;
 use super::read_index;
 use super::read_index::Verdict;
 use crate::Group;
@@ -137,7 +138,8 @@ impl Group {
             Request::PreVote(vote) => {
                 self.metrics.votes_received.inc();
                 Ok(enqueue(reserve(&self.controls, 1)?, async move {
-                    let answer = raft.pre_vote(vote).await.map_err(|error| error.to_string())?;
+                    let mut answer = raft.pre_vote(vote.clone()).await.map_err(|error| error.to_string())?;
+                    answer.vote_granted |= is_from_own_leader(&vote, &answer);
                     Ok(encode_vote_answer(&answer))
                 }))
             }

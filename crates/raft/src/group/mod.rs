@@ -307,7 +307,7 @@ impl Group {
             store: group_store,
         };
         runtime::spawn(count_elections(group.changes(), metrics.elections_won.clone()));
-        // A sole voter elects itself as soon as it runs. That of group 0 waits for `elect_if_alone`, because its node can only
+        // A sole voter elects itself as soon as it runs. That of group 0 waits for `elect_if_due`, because its node can only
         // ask whether it is outdated once this replica is open.
         let waits_for_node = key.group == GroupId::META && group.is_last_copy();
         group.raft.runtime_config().elect(group.may_lead() && !waits_for_node);
@@ -362,19 +362,6 @@ impl Group {
             Vote::Freely => true,
             Vote::AboveFloor => self.store.doubts().may_lead(&self.log),
             Vote::Never => false,
-        }
-    }
-
-    /// Starts an election immediately if this replica is the only voter, instead of waiting for the election timeout.
-    pub async fn elect_if_alone(&self) {
-        if !self.may_lead() {
-            return;
-        }
-        self.raft.runtime_config().elect(true);
-        let status = self.status();
-        if status.voters == [self.key.replica] && status.role != Role::Leader {
-            // Ignore the error: it means that the group has stopped, and `Group::stopped` reports the reason.
-            let _ = self.raft.trigger().elect(false).await;
         }
     }
 

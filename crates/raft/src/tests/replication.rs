@@ -296,3 +296,21 @@ async fn a_command_that_was_checked_in_another_term_is_not_logged() {
     assert!(write("current ", term).await.is_ok());
     cluster.converge("before current ").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_restart_of_all_replicas_the_former_leader_needs_no_timeout() {
+    let mut cluster = Cluster::new(Kind::Fjall, 3).await;
+    cluster.write("before ").await;
+    cluster.converge("before ").await;
+    let leader = cluster.leader().await;
+    for id in 1..=3 {
+        cluster.stop(id).await;
+    }
+    for id in 1..=3 {
+        cluster.start(id).await;
+        cluster.group(id).elect_if_due().await;
+        // Only the campaign can elect a leader now.
+        cluster.group(id).raft.runtime_config().elect(false);
+    }
+    assert_eq!(cluster.leader().await, leader);
+}

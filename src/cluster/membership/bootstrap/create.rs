@@ -71,6 +71,7 @@ impl Membership {
         let first = voters(&bootstrap);
         local_member.meta.initialize(&first).await.map_err(refused)?;
         crash_point::reached("bootstrap.initialized");
+        local_member.meta.campaign();
         Ok(())
     }
 

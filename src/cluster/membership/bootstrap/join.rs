@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use rushkv_protocol::backoff::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::intent::{BOOTSTRAP, JOINING};
@@ -31,6 +32,9 @@ use crate::types::NodeId;
 use crate::view::identity::Identity;
 use crate::view::local_member::{LocalMember, leads};
 use crate::{crash_point, meta};
+
+/// The pause after a round that has changed what the node waits for. It doubles up to [`HELLO_INTERVAL`] after any other.
+const FIRST_PAUSE: Duration = Duration::from_millis(5);
 
 /// Interval between rounds of `Hello` requests.
 pub(in crate::cluster::membership) const HELLO_INTERVAL: Duration = Duration::from_millis(300);
@@ -55,17 +59,21 @@ type PeerResult<R> = std::result::Result<tonic::Response<R>, tonic::Status>;
 
 pub(crate) async fn run(membership: Arc<Membership>, pulse: Pulse) -> Ending {
     let mut channels = Channels::new();
+    let mut pauses = Backoff::new(FIRST_PAUSE, crate::dev_build::pause(HELLO_INTERVAL).max(FIRST_PAUSE));
+    let stage = || (membership.view.own_number(), membership.view.waiting_for.borrow().clone());
     loop {
+        let before = stage();
         let done = match membership.view.local_member() {
             None => membership.find_cluster(&mut channels).await.map(|()| false),
             Some(local_member) => membership.continue_bootstrap(&local_member, &mut channels).await,
         };
         match done {
             Ok(true) => break,
+            Ok(false) if stage() != before => pauses.reset(),
             Ok(false) => {}
             Err(error) => membership.set_waiting_for(format!("the next attempt: {error}")),
         }
-        pulse.pause(crate::dev_build::pause(HELLO_INTERVAL)).await;
+        pulse.pause(pauses.fail()).await;
     }
     drop(channels);
     peer_check::run(membership, pulse).await
