@@ -165,7 +165,7 @@ lint-go: ## check the formatting and the dependencies of all Go modules, and lin
 
 lint-new: ## lint and type-check the new files of the console and the gateway (needs Node.js, and Go or micromamba)
 	MYPYPATH=tests:benches tests/with-python mypy --strict --allow-untyped-calls --follow-imports=silent --cache-dir=target/mypy \
-		--explicit-package-bases tests/lint/new_files.py benches/suite/batches.py benches/suite/writes.py
+		--explicit-package-bases tests/lint/new_files.py benches/suite/batches.py benches/suite/writes.py benches/suite/survey
 	CACHE=$(CACHE) PYTHONPATH=tests tests/with-python python tests/lint/new_files.py
 
 deny: $(CARGO_DENY) ## check licences, origins and known vulnerabilities of all dependencies
@@ -208,7 +208,7 @@ simulate: ## run SEEDS (500) simulated clusters per scenario, starting with seed
 	RUSHKV_SIM_SEEDS=$(or $(SEEDS),500) RUSHKV_SIM_FROM=$(or $(FROM),1) \
 		$(CARGO) test --package rushkv --locked --profile simulate --lib -- --nocapture \
 		slow::seeds slow::healing_seeds slow::watch_seeds split_seeds zone_seeds \
-		slow::transaction_seeds forgetting_seeds
+		slow::transaction_seeds forgetting_seeds deletions_keep
 
 # Coverage needs compiler flags that a stable compiler accepts only with RUSTC_BOOTSTRAP. Sanitizers are disabled,
 # because the crate has no unsafe code and runs three times as fast without them.

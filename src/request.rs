@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::error::{Error, Result, excerpt, invalid};
 use crate::kv;
 use crate::kv::feed::{Detail, Query, Read};
-use crate::limits::MEMBERS_MAX;
+use crate::limits::{KEY_BYTES_MAX, MEMBERS_MAX, check_size};
 use crate::transport::Leader;
 use crate::types::{NodeId, PartitionId};
 
@@ -150,8 +150,100 @@ pub struct KeepSnapshot {
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct ScanPage {
     pub records: Vec<(Bytes, kv::Record)>,
-    /// Whether the range has more records. The next page starts after the last key (before it, in reverse order).
-    pub more: bool,
+    pub rest: Rest,
+}
+
+/// Where the next page of a scan starts. In reverse order, "after" means "before".
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub enum Rest {
+    /// The page ends the range.
+    None,
+    AfterLastRecord,
+    /// The page has ended among keys that it does not show, so it may have no record. This needs cluster version 6.
+    After(Bytes),
+}
+
+impl ScanPage {
+    /// Returns the key after which the next page starts, unless this is the last one.
+    pub fn end(&self) -> Option<&Bytes> {
+        match &self.rest {
+            Rest::None => None,
+            Rest::AfterLastRecord => self.records.last().map(|(key, _)| key),
+            Rest::After(key) => Some(key),
+        }
+    }
+
+    /// Drops the last records, so that at most `count` are left.
+    pub fn truncate(&mut self, count: usize) {
+        if count < self.records.len() {
+            self.records.truncate(count);
+            self.rest = Rest::AfterLastRecord;
+        }
+    }
+}
+
+/// The keys of one partition that a count or a deletion has not passed yet.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Stretch {
+    pub partition: PartitionId,
+    /// The generation that the partition must have, or else it holds other keys than the caller assumes.
+    pub generation: u64,
+    pub keys: kv::Keys,
+}
+
+/// Says under which prefix a count lists each key.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Grouping {
+    /// The length of the prefix that all keys have.
+    pub common_bytes: usize,
+    pub separator: Bytes,
+    /// The number of further separators.
+    pub depth: u32,
+}
+
+impl Grouping {
+    pub fn check(&self) -> Result<()> {
+        if self.separator.is_empty() {
+            return invalid("depth needs a separator, such as \"/\"");
+        }
+        check_size("the separator is", self.separator.len(), KEY_BYTES_MAX, "bytes")
+    }
+
+    pub fn prefix_of<'k>(&self, key: &'k [u8]) -> &'k [u8] {
+        let mut end = self.common_bytes.min(key.len());
+        for _ in 0..self.depth {
+            let Some(at) = memchr::memmem::find(&key[end..], &self.separator) else { break };
+            end += at + self.separator.len();
+        }
+        &key[..end]
+    }
+}
+
+/// A number of keys, and the size of these keys and their values.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Amount {
+    pub keys: u64,
+    pub bytes: u64,
+}
+
+impl std::ops::AddAssign for Amount {
+    /// Saturates, because an amount can come from a client's token.
+    fn add_assign(&mut self, other: Amount) {
+        self.keys = self.keys.saturating_add(other.keys);
+        self.bytes = self.bytes.saturating_add(other.bytes);
+    }
+}
+
+/// What one step through a [`Stretch`] has counted or deleted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Stride {
+    pub amount: Amount,
+    /// With a [`Grouping`], the parts of the amount. A prefix can occur several times.
+    pub prefixes: Vec<(Bytes, Amount)>,
+    /// The first key of the next step, unless this was the last one.
+    pub next: Option<Bytes>,
+    /// Whether the step of a deletion is in the log, which uses up its request id.
+    pub is_logged: bool,
 }
 
 /// A read of the [feed](kv::feed) of a partition's leader.

@@ -20,6 +20,13 @@ import (
 // take memory in the client and in the node.
 const maxUnread = 200 * time.Millisecond
 
+const (
+	// firstPageRecords is the limit for the page that is requested through a pipeline. A node reads these without a thread.
+	firstPageRecords = 256
+	// maxFirstPageTime limits that attempt. It also takes at most a quarter of the timeout.
+	maxFirstPageTime = time.Second
+)
+
 // Scan iterates over the records of a range, in the order of their keys. If it fails, the last element has the error. The
 // options are [WithLimit], [WithKeysOnly], [WithReverse] and [WithStale].
 //
@@ -112,14 +119,17 @@ func (s *scan) run(yield func(Record) bool) error {
 
 // deliver passes on a page, and closes the stream if that takes long. It returns false if the application wants no more.
 func (s *scan) deliver(records []*v1.Record, yield func(Record) bool) bool {
-	unread := time.AfterFunc(maxUnread, s.stream.Close)
-	defer unread.Stop()
+	var unread *time.Timer
+	if s.stream != nil {
+		unread = time.AfterFunc(maxUnread, s.stream.Close)
+		defer unread.Stop()
+	}
 	for _, record := range records {
 		if !yield(recordOf(record)) {
 			return false
 		}
 	}
-	if !unread.Stop() {
+	if unread != nil && !unread.Stop() {
 		s.closeStream()
 		s.streamLimit = max(len(records), 1)
 	} else if s.streamLimit < math.MaxInt/2 {
@@ -136,9 +146,23 @@ func (s *scan) closeStream() {
 	}
 }
 
-// nextPage receives a page, on new streams if necessary. After a success, s.stream is set.
+// tryFirstPage saves the stream of a short scan. It returns nil if the page needs one.
+func (s *scan) tryFirstPage() *v1.ScanResponse {
+	r := s.request
+	if len(r.PageToken) > 0 || r.Snapshot != "" || r.Consistency == v1.Consistency_CONSISTENCY_STALE {
+		return nil
+	}
+	limit := uint64(min(s.remaining, firstPageRecords))
+	first := &v1.ScanRequest{Start: r.Start, End: r.End, Limit: limit, KeysOnly: r.KeysOnly, Reverse: r.Reverse}
+	return s.client.pool.TryFirstPage(s.ctx, min(s.client.timeout/4, maxFirstPageTime), first)
+}
+
+// nextPage receives a page, on new streams if necessary.
 func (s *scan) nextPage() (*v1.ScanResponse, *transport.Error) {
 	deadline := time.Now().Add(s.client.timeout)
+	if page := s.tryFirstPage(); page != nil {
+		return page, nil
+	}
 	pauses := transport.NewRetryBackoff()
 	// Each node that can't read all partitions reports the missing ones.
 	var fewestMissing []uint32

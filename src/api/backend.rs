@@ -19,7 +19,7 @@ use crate::kv::{self, Write};
 use crate::node::Node;
 use crate::proto::v1;
 use crate::request::{
-    Attempt, Consistency, Routed, RoutedBatch, ScanPage, ScanQuery, SnapshotId, WriteBatch,
+    Attempt, Consistency, Grouping, Routed, RoutedBatch, ScanPage, ScanQuery, SnapshotId, WriteBatch,
 };
 use crate::router::watcher::Watcher;
 use crate::traffic::Traffic;
@@ -59,6 +59,21 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Reads the first page of a range.
     fn scan(&self, query: ScanQuery, call: &Call) -> impl Future<Output = Result<ScanPage>> + Send;
+
+    fn count(
+        &self,
+        keys: &kv::Keys,
+        grouping: Option<Grouping>,
+        token: &[u8],
+        call: &Call,
+    ) -> impl Future<Output = Result<v1::CountResponse>> + Send;
+
+    fn delete_range(
+        &self,
+        keys: &kv::Keys,
+        token: &[u8],
+        call: &Call,
+    ) -> impl Future<Output = Result<v1::DeleteRangeResponse>> + Send;
 
     fn open_snapshot(&self, scope: Scope, call: &Call) -> impl Future<Output = Result<SnapshotId>> + Send;
 
@@ -134,6 +149,25 @@ impl Backend for Node {
 
     fn scan(&self, query: ScanQuery, call: &Call) -> impl Future<Output = Result<ScanPage>> + Send {
         self.router.scans.scan(query, call)
+    }
+
+    async fn count(
+        &self,
+        keys: &kv::Keys,
+        grouping: Option<Grouping>,
+        token: &[u8],
+        call: &Call,
+    ) -> Result<v1::CountResponse> {
+        self.router.ranges.count(keys, grouping, token, call).await
+    }
+
+    async fn delete_range(
+        &self,
+        keys: &kv::Keys,
+        token: &[u8],
+        call: &Call,
+    ) -> Result<v1::DeleteRangeResponse> {
+        self.router.ranges.delete(keys, token, call).await
     }
 
     async fn open_snapshot(&self, scope: Scope, call: &Call) -> Result<SnapshotId> {

@@ -26,7 +26,8 @@ use crate::meta::{self, TokenIndex, User, Users};
 use crate::problem::Problem;
 use crate::proto::v1;
 use crate::request::{
-    Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanPage, ScanQuery, SnapshotId, WriteBatch,
+    Attempt, Consistency, Deadline, Grouping, Rest, Routed, RoutedBatch, ScanPage, ScanQuery, SnapshotId,
+    WriteBatch,
 };
 use crate::router::watcher::Watcher;
 use crate::tls::Tls;
@@ -168,11 +169,11 @@ impl Backend for Fake {
         let range = records.range((start, end));
         let mut range: Box<dyn Iterator<Item = (&Bytes, &Record)>> =
             if query.reverse { Box::new(range.rev()) } else { Box::new(range) };
-        let mut page = ScanPage { records: Vec::new(), more: false };
+        let mut page = ScanPage { records: Vec::new(), rest: Rest::None };
         let mut bytes = 0;
         for (key, record) in &mut range {
             if page.records.len() == query.limit.min(SCAN_MESSAGE_RECORDS) || bytes > SCAN_MESSAGE_BYTES {
-                page.more = true;
+                page.rest = Rest::AfterLastRecord;
                 break;
             }
             bytes += key.len() + record.value.len();
@@ -190,7 +191,21 @@ impl Backend for Fake {
         txn.evaluate(&mut *self.records.lock(), at, |_, _| Ok(())).map(|(response, _)| response).into()
     }
 
-    /// Snapshots are tested with real nodes.
+    /// Counts, deletions of ranges and snapshots are tested with real nodes.
+    async fn count(
+        &self,
+        _: &crate::kv::Keys,
+        _: Option<Grouping>,
+        _: &[u8],
+        _: &Call,
+    ) -> Result<v1::CountResponse> {
+        Ok(v1::CountResponse::default())
+    }
+
+    async fn delete_range(&self, _: &crate::kv::Keys, _: &[u8], _: &Call) -> Result<v1::DeleteRangeResponse> {
+        Ok(v1::DeleteRangeResponse::default())
+    }
+
     async fn open_snapshot(&self, _: crate::kv::txn::snapshot::Scope, _: &Call) -> Result<SnapshotId> {
         Ok(SnapshotId { number: 1, nodes: [crate::types::NodeId(1)].into() })
     }

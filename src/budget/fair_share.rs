@@ -36,7 +36,7 @@ const REFUSAL_PAUSE: Duration = Duration::from_micros(300);
 const REFUSAL_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// See [`Share::watch_permits`].
-const WATCH_PERMITS: usize = 4;
+pub const WATCH_PERMITS: usize = 4;
 
 /// Something that all connections of a port share. Each resource has a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

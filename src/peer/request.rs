@@ -25,16 +25,17 @@ use crate::limits::{
 };
 use crate::meta::Generations;
 use crate::proto::v1;
+use crate::raft::RequestId;
 use crate::replicas::Confirmed;
 use crate::replicas::quotas::UsageReport;
 use crate::replicas::snapshots::PinnedRecord;
 use crate::request::{
-    Attempt, BackfillRequest, Consistency, FeedRequest, FeedResponse, KeepSnapshot, ScanPage, ScanQuery,
-    SnapshotId,
+    Attempt, BackfillRequest, Consistency, FeedRequest, FeedResponse, Grouping, KeepSnapshot, ScanPage,
+    ScanQuery, SnapshotId, Stretch, Stride,
 };
 use crate::transport::Kind;
 use crate::types::{GroupId, PartitionId, ReplicaId};
-use crate::version::FIRST_VERSION;
+use crate::version::{FIRST_VERSION, VERSION_6};
 
 /// What precedes each request. The timeout travels outside, because it shrinks while the request waits to be sent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -183,6 +184,21 @@ requests! {
     RemovePins { number: u64 } -> () {
         not_awaited(FIRST_VERSION, GroupId::META)
     }
+
+    /// Counts the first keys of a stretch.
+    Count { stretch: Box<Stretch>, grouping: Option<Grouping> } -> Stride {
+        Properties { records: Records::Page, ..read(VERSION_6, stretch.partition.group()) }
+    }
+
+    /// Returns a revision that divides the writes to a stretch into those before and those after this call.
+    Mark { stretch: Box<Stretch> } -> u64 {
+        read(VERSION_6, stretch.partition.group())
+    }
+
+    /// Deletes the first keys of a stretch that are not newer than a mark. A second attempt with the same id only repeats their number.
+    Delete { stretch: Box<Stretch>, mark: u64, id: RequestId } -> Stride {
+        Properties { kind: Kind::Write, ..read(VERSION_6, stretch.partition.group()) }
+    }
 }
 
 requests! {
@@ -212,7 +228,8 @@ requests! {
 
 responses! {
     encode, |bytes: Bytes| decode("response", &bytes);
-    (), bool, u128, Bytes, kv::Outcome, ScanPage, steps::Answer, FeedResponse, kv::feed::Read, Confirmed, UsageReport
+    (), bool, u64, u128, Bytes, kv::Outcome, ScanPage, Stride, steps::Answer, FeedResponse, kv::feed::Read, Confirmed,
+    UsageReport
 }
 
 // These consist of messages of the public API, and keep their encoding.
@@ -338,6 +355,11 @@ impl PeerRequest {
                 }
                 Ok(())
             }
+            Self::Count(Count { stretch, grouping }) => {
+                grouping.iter().try_for_each(Grouping::check)?;
+                stretch.keys.check()
+            }
+            Self::Mark(Mark { stretch }) | Self::Delete(Delete { stretch, .. }) => stretch.keys.check(),
             Self::Txn(Txn { txn, .. }) => txn.check(),
             Self::Write(_) | Self::Propose(_) | Self::Step(_) => Ok(()),
             Self::Feed(_) | Self::Backfill(_) | Self::State(_) | Self::Membership(_) => Ok(()),

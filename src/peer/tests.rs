@@ -12,7 +12,7 @@ use crate::kv::txn::steps::{Answer, Fate, Prepare};
 use crate::kv::txn::{AttemptId, is_locked_error};
 use crate::kv::{Outcome, Record, Txn};
 use crate::replicas::Confirmed;
-use crate::request::{FeedResponse, ScanPage};
+use crate::request::{FeedResponse, Rest, ScanPage};
 use crate::types::{PartitionId, ReplicaId};
 
 /// Checks that a result arrives unchanged, and returns its reply.
@@ -39,7 +39,7 @@ fn the_format_of_replies_never_changes() {
         round_trip(Ok(Bytes::from("reply"))),
         round_trip(Ok(outcome)),
         round_trip(Ok(vec![Ok(None), Ok(Some(record.clone()))])),
-        round_trip(Ok(ScanPage { records: vec![("k".into(), record)], more: true })),
+        round_trip(Ok(ScanPage { records: vec![("k".into(), record)], rest: Rest::AfterLastRecord })),
         round_trip(Ok(Answer::Fates(vec![None, Some(Fate::Commit { succeeded: true }), Some(Fate::Abort)]))),
         round_trip(Ok(Answer::Valid(false))),
         round_trip(Ok(FeedResponse { read, generation: 2, time: 3, blocked: Vec::new() })),

@@ -16,6 +16,7 @@ use crate::budget::work::{Kind, Permit};
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, LARGE_VALUE_BYTES, Txn, Write};
 use crate::limits::{STORED_BYTES_PER_BATCH_MAX, VALUE_BYTES_MAX};
+use crate::request::Amount;
 use crate::runtime;
 use rushkv_protocol::txn::Access;
 
@@ -187,6 +188,12 @@ impl Replicas {
             cost => Some(self.work.wait_for_turn(Kind::Write, cost, call).await?),
         };
         Ok(Charge::new(permit, announcement))
+    }
+
+    /// Like [`Replicas::charge_writes`], for a step of a deletion whose records have this size.
+    pub(super) async fn charge_deletion(&self, amount: Amount, call: &Call) -> Result<Charge> {
+        let cost = (COPIES_PER_WRITE * amount.bytes as usize).max(BATCHED_WRITE * amount.keys as usize);
+        Ok(Charge::new(Some(self.work.wait_for_turn(Kind::Write, cost, call).await?), None))
     }
 
     /// Returns the size of the stored value for each write, or 0 if that is known to be small.

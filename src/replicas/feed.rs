@@ -278,11 +278,15 @@ impl Reader<'_> {
         };
         let detail = self.detail;
         let bytes_max = self.replicas.feed_memory.response_bytes();
+        let is_short = detail != Detail::Stored && self.replicas.is_short(&view, &rest);
         let read = move |view: &KeyspaceView| {
             let _permit = permit;
             read_page(view, &cleared.frozen_in(view)?, &rest, &hashes, detail, bytes_max)
         };
-        let page = self.replicas.read_view(self.partition, view, read).await?;
+        let page = match is_short {
+            true => read(&view).map_err(|error| self.replicas.read_error(self.partition, &error))?,
+            false => self.replicas.read_view(self.partition, view, read).await?,
+        };
         Ok(Read::Batch(Batch { page: Some(page), ..batch }))
     }
 

@@ -163,7 +163,7 @@ pub struct Replicas {
     readers: raft::Readers,
     /// Set if a transaction had to step over the tombstones that only a checkpoint removes.
     wants_checkpoint: AtomicBool,
-    slow_pages: upkeep::old_values::SlowPages,
+    slow_pages: Arc<upkeep::old_values::SlowPages>,
     pub(crate) snapshots: snapshots::Snapshots,
     pub(crate) copy_rate: CopyRate,
     pub(crate) scrub_requests: ScrubRequests,
@@ -185,7 +185,7 @@ impl Replicas {
             work: WorkBudget::new(memory.work_bytes),
             readers: raft::Readers::default(),
             wants_checkpoint: AtomicBool::new(false),
-            slow_pages: upkeep::old_values::SlowPages::default(),
+            slow_pages: Arc::default(),
             snapshots: snapshots::Snapshots::new(memory.snapshot_bytes, disk.clone()),
             feed_memory: kv::feed::FeedMemory::new(memory.feed_bytes),
             memory,

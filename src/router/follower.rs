@@ -7,7 +7,9 @@ use super::leaders::{Delivery, Leaders};
 use crate::budget::Call;
 use crate::error::Result;
 use crate::kv::Record;
+use crate::meta::Generations;
 use crate::replicas::Source;
+use crate::request::{ScanPage, ScanQuery};
 use crate::types::PartitionId;
 use crate::version::VERSION_4;
 
@@ -44,5 +46,21 @@ impl Leaders {
             failure.map_or(Ok(found), Err)
         };
         self.try_as_follower(partition, call, read).await.inspect(|_| self.metrics.count_attempt(true))
+    }
+
+    /// Reads a page, if this node has replicas of all these partitions, and does not lead them all.
+    pub(super) async fn scan_as_follower(
+        &self,
+        partitions: &Generations,
+        query: &ScanQuery,
+        call: &Call,
+    ) -> Option<ScanPage> {
+        let leads = |partition: &PartitionId| Some(self.replicas.replica(*partition)?.group.leads());
+        if query.snapshot.is_some() || partitions.keys().any(|partition| leads(partition).is_none()) {
+            return None;
+        }
+        let followed = partitions.keys().find(|partition| leads(partition) == Some(false))?;
+        let read = || self.replicas.scan_local(partitions, query, Source::Follower, call);
+        self.try_as_follower(*followed, call, read).await?.result.ok()
     }
 }

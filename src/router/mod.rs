@@ -12,6 +12,7 @@ mod leader_lookup;
 mod leaders;
 mod metadata;
 pub mod metrics;
+mod ranges;
 mod retry;
 mod scan;
 pub mod serve;
@@ -43,6 +44,7 @@ use feed::Feeds;
 use leaders::{CALLS_MAX, Leaders};
 use metadata::MetadataGroup;
 use metrics::Metrics;
+use ranges::Ranges;
 use retry::Rule;
 use scan::Scans;
 use snapshots::Snapshots;
@@ -58,6 +60,7 @@ pub struct Router {
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) metadata: Arc<MetadataGroup>,
     pub scans: Scans,
+    pub ranges: Ranges,
     pub snapshots: Snapshots,
     pub transactions: Arc<Transactions>,
     pub watches: Arc<Watches>,
@@ -92,6 +95,7 @@ impl Router {
         let feeds = Arc::new(Feeds { leaders: leaders.clone() });
         let scans =
             Scans { leaders: leaders.clone(), scan_permits: WorkBudget::new(replicas.memory.scans_max) };
+        let ranges = Ranges { leaders: leaders.clone(), metadata: metadata.clone() };
         let transactions = Arc::new(Transactions {
             view: view.clone(),
             replicas: replicas.clone(),
@@ -119,6 +123,7 @@ impl Router {
             leaders,
             metadata,
             scans,
+            ranges,
             snapshots,
             transactions,
             watches,

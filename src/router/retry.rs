@@ -24,7 +24,7 @@ pub(super) enum Rule {
     Key(Kind),
     /// Keys whose requests have already tried all else.
     MovedKeys,
-    /// A scan or a snapshot. A restore takes long, so it fails at once then, and its client learns why it waits.
+    /// A scan, a count, a snapshot or a step of a deletion. A restore takes long, so it fails at once then, and its client learns why it waits.
     Range,
     /// A command of group 0. Unlike writes, these are idempotent, so they are repeated even if their outcome is unknown.
     Command,

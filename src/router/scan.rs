@@ -8,6 +8,8 @@
 //! was too little, it is asked again for the whole limit. The new page replaces the first one, so that the records of each
 //! partition come from one view.
 //!
+//! A node that has replicas of all these partitions first tries to read them itself, [as a follower](super::follower).
+//!
 //! The scan of a snapshot asks the nodes that have its pins, instead of the leaders.
 
 use std::collections::BTreeMap;
@@ -29,7 +31,7 @@ use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
 use crate::peer::{self, Request as _};
 use crate::placement;
-use crate::request::{Consistency, ScanPage, ScanQuery};
+use crate::request::{Consistency, Rest, ScanPage, ScanQuery};
 use crate::types::{NodeId, PartitionId};
 
 /// How long to retry a stale scan if no replica of some partitions can be read. This is long enough for a partition to
@@ -55,14 +57,26 @@ pub struct Scans {
 
 impl Scans {
     /// Returns one page of a scan: up to `query.limit` records, `limits::SCAN_MESSAGE_RECORDS` records or about
-    /// `limits::SCAN_MESSAGE_BYTES`, whichever comes first.
-    pub async fn scan(&self, query: ScanQuery, call: &Call) -> Result<ScanPage> {
+    /// `limits::SCAN_MESSAGE_BYTES`, whichever comes first. Only the last page can be empty.
+    pub async fn scan(&self, mut query: ScanQuery, call: &Call) -> Result<ScanPage> {
         let _running = self.leaders.enter()?;
         let retry_until = match query.consistency {
             Consistency::Linearizable => call.deadline,
             Consistency::Stale => call.deadline.min(Instant::now() + STALE_RETRY_TIME),
         };
-        self.leaders.repeat(Rule::Range, &call.until(retry_until), || self.scan_once(&query, call)).await
+        let retried = call.until(retry_until);
+        loop {
+            let page = self.leaders.repeat(Rule::Range, &retried, || self.scan_once(&query, call)).await?;
+            let Some(end) = page.end().filter(|_| page.records.is_empty()) else { return Ok(page) };
+            match query.reverse {
+                true => query.end = Some(end.clone()),
+                false => query.start = Some(kv::Keys::one(end.clone()).end),
+            }
+            let rest = query.keys();
+            if !rest.ends_after(&rest.start) {
+                return Ok(ScanPage { rest: Rest::None, ..page });
+            }
+        }
     }
 
     async fn scan_once(&self, query: &ScanQuery, call: &Call) -> Result<ScanPage> {
@@ -76,7 +90,12 @@ impl Scans {
             !query.skip.contains(partition) && only.is_none_or(|only| only == *partition)
         });
         let pages = match query.consistency {
-            Consistency::Linearizable => self.scan_leaders(partitions, query, call).await?,
+            Consistency::Linearizable => {
+                match self.leaders.scan_as_follower(&partitions, query, call).await {
+                    Some(page) => return Ok(page),
+                    None => self.scan_leaders(partitions, query, call).await?,
+                }
+            }
             Consistency::Stale => self.scan_replicas(&cluster, partitions, query, call).await?,
         };
         Ok(merge(pages, query.reverse, query.limit))
@@ -167,7 +186,8 @@ fn share_of_limit(query: &ScanQuery, fraction: f64) -> usize {
 
 /// Returns whether a page has ended at its `share` of the limit, and would thus end the merge of `pages` early.
 fn is_too_short(page: &ScanPage, share: usize, pages: &[ScanPage], query: &ScanQuery) -> bool {
-    let Some((last, _)) = page.records.last().filter(|_| page.more && page.records.len() >= share) else {
+    let Some((last, _)) = page.records.last().filter(|_| page.end().is_some() && page.records.len() >= share)
+    else {
         return false;
     };
     let up_to_last = |page: &ScanPage| {
@@ -179,23 +199,12 @@ fn is_too_short(page: &ScanPage, share: usize, pages: &[ScanPage], query: &ScanQ
 /// Merges the pages from several nodes, as described in the module documentation.
 fn merge(pages: Vec<ScanPage>, reverse: bool, limit: usize) -> ScanPage {
     let before = |a: &Bytes, b: &Bytes| if reverse { a > b } else { a < b };
-    let mut end: Option<Bytes> = None;
-    for page in &pages {
-        if !page.more {
-            continue;
-        }
-        // An incomplete page has at least one record.
-        if let Some((last, _)) = page.records.last()
-            && end.as_ref().is_none_or(|end| before(last, end))
-        {
-            end = Some(last.clone());
-        }
-    }
-    let mut more = end.is_some();
+    let ends = pages.iter().filter_map(ScanPage::end);
+    let end = if reverse { ends.max() } else { ends.min() }.cloned();
     let mut records: Vec<(Bytes, kv::Record)> = pages.into_iter().flat_map(|page| page.records).collect();
     records.sort_by(|(a, _), (b, _)| if reverse { b.cmp(a) } else { a.cmp(b) });
-    if let Some(end) = end {
-        records.retain(|(key, _)| !before(&end, key));
+    if let Some(end) = &end {
+        records.retain(|(key, _)| !before(end, key));
     }
     let mut bytes = 0;
     let fitting = records.iter().take(limit.min(SCAN_MESSAGE_RECORDS)).take_while(|(key, record)| {
@@ -204,9 +213,9 @@ fn merge(pages: Vec<ScanPage>, reverse: bool, limit: usize) -> ScanPage {
         fits
     });
     let fitting = fitting.count();
-    more |= fitting < records.len();
-    records.truncate(fitting);
-    ScanPage { records, more }
+    let mut merged = ScanPage { records, rest: end.map_or(Rest::None, Rest::After) };
+    merged.truncate(fitting);
+    merged
 }
 
 #[cfg(test)]
@@ -225,7 +234,10 @@ mod tests {
             };
             (Bytes::copy_from_slice(key.as_bytes()), record)
         };
-        ScanPage { records: keys.iter().map(record).collect(), more }
+        ScanPage {
+            records: keys.iter().map(record).collect(),
+            rest: if more { Rest::AfterLastRecord } else { Rest::None },
+        }
     }
 
     fn keys(page: &ScanPage) -> Vec<&str> {
@@ -283,12 +295,24 @@ mod tests {
     fn a_merged_page_ends_where_the_first_incomplete_page_ends() {
         let merged =
             merge(vec![page(&["a", "d", "g"], true), page(&["b", "c"], true), page(&["e"], false)], false, 9);
-        assert_eq!((keys(&merged), merged.more), (vec!["a", "b", "c"], true));
+        assert_eq!((keys(&merged), merged.end().is_some()), (vec!["a", "b", "c"], true));
         let merged = merge(vec![page(&["g", "d"], true), page(&["e", "a"], false)], true, 9);
-        assert_eq!((keys(&merged), merged.more), (vec!["g", "e", "d"], true));
+        assert_eq!((keys(&merged), merged.end().is_some()), (vec!["g", "e", "d"], true));
         let merged = merge(vec![page(&["a"], false), page(&[], false), page(&["b"], false)], false, 9);
-        assert_eq!((keys(&merged), merged.more), (vec!["a", "b"], false));
+        assert_eq!((keys(&merged), merged.end().is_some()), (vec!["a", "b"], false));
         let merged = merge(vec![page(&["a", "c"], false), page(&["b"], false)], false, 2);
-        assert_eq!((keys(&merged), merged.more), (vec!["a", "b"], true));
+        assert_eq!((keys(&merged), merged.end().is_some()), (vec!["a", "b"], true));
+    }
+
+    #[test]
+    fn a_merged_page_ends_where_a_node_has_given_up_among_hidden_keys() {
+        let hidden_until =
+            |key: &'static str| ScanPage { records: Vec::new(), rest: Rest::After(key.into()) };
+        let merged = merge(vec![page(&["a", "d"], false), hidden_until("c")], false, 9);
+        assert_eq!((keys(&merged), merged.end()), (vec!["a"], Some(&"c".into())));
+        let merged = merge(vec![page(&["b", "a"], false), hidden_until("c")], true, 9);
+        assert_eq!((keys(&merged), merged.end()), (vec![], Some(&"c".into())));
+        let merged = merge(vec![page(&["a", "b"], false), hidden_until("c")], false, 1);
+        assert_eq!((keys(&merged), merged.end()), (vec!["a"], Some(&"a".into())));
     }
 }

@@ -137,6 +137,9 @@ impl Router {
             PeerRequest::KeepPins(request) => boxed(replicas, request, call),
             PeerRequest::GetPinned(request) => boxed(replicas, request, call),
             PeerRequest::RemovePins(request) => boxed(replicas, request, call),
+            PeerRequest::Count(request) => boxed(replicas, request, call),
+            PeerRequest::Mark(request) => boxed(replicas, request, call),
+            PeerRequest::Delete(request) => boxed(replicas, request, call),
         }
     }
 }
@@ -154,7 +157,7 @@ handlers! { Replicas as replicas, call:
     peer::Write { partition, write, attempt } => replicas.write_local(partition, write, attempt, call).await,
     peer::Propose { group, command, attempt } => propose(replicas, group, command, attempt, call).await,
     peer::Get { partition, keys, consistency } => replicas.read_local(partition, &keys, consistency.into(), call).await,
-    peer::Scan { partitions, query } => replicas.scan_local(&partitions, &query, call).await,
+    peer::Scan { partitions, query } => replicas.scan_local(&partitions, &query, query.consistency.into(), call).await,
     peer::Step { partition, step } => {
         replicas.view.require_member()?;
         // This reserves the answer only until it is returned.
@@ -170,6 +173,9 @@ handlers! { Replicas as replicas, call:
         replicas.snapshots.close(call.user.client(), number);
         Ok(())
     },
+    peer::Count { stretch, grouping } => replicas.count_local(&stretch, grouping, call).await,
+    peer::Mark { stretch } => replicas.mark_local(&stretch, call).await,
+    peer::Delete { stretch, mark, id } => replicas.delete_local(&stretch, mark, id, call).await,
 }
 
 /// # Errors

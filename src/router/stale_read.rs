@@ -18,7 +18,7 @@ use crate::meta::Generations;
 use crate::peer;
 use crate::peer::reply::KeyResults;
 use crate::placement::{self, RoutingTable};
-use crate::request::{Deadline, ScanPage, ScanQuery};
+use crate::request::{Deadline, Rest, ScanPage, ScanQuery};
 use crate::router::leaders::Leaders;
 use crate::types::{NodeId, PartitionId};
 use crate::view::Cluster;
@@ -161,16 +161,8 @@ where
                     // The next target has already responded for some of the partitions.
                     let is_unread =
                         |key: &[u8]| unread.contains_key(&routing.partition_of(placement::hash(key)));
+                    page.rest = page.end().cloned().map_or(Rest::None, Rest::After);
                     page.records.retain(|(key, _)| is_unread(key));
-                    if page.more && page.records.is_empty() {
-                        // With no records left, there is no way to tell where the page ends, so request the other
-                        // partitions again.
-                        for partition in partitions.into_keys() {
-                            targets.entry(partition).or_default().push_front(target);
-                            due.push(partition);
-                        }
-                        continue;
-                    }
                 }
                 unread.retain(|partition, _| !partitions.contains_key(partition));
                 pages.push(page);
@@ -327,7 +319,10 @@ mod tests {
                 expiry: 0,
             };
             let records = partitions.keys().map(|id| (keys[id.0 as usize].clone().into(), record.clone()));
-            let page = ScanPage { records: records.collect(), more };
+            let page = ScanPage {
+                records: records.collect(),
+                rest: if more { Rest::AfterLastRecord } else { Rest::None },
+            };
             async move {
                 sleep(Duration::from_secs(version)).await;
                 (target, partitions, Ok(page))

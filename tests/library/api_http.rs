@@ -161,6 +161,22 @@ async fn all_routes_work_as_described() {
         api.call(200, &format!("DELETE /v1/snapshot?snapshot={snapshot}"), "").await;
         api.call(410, &get_deleted, "").await;
         api.call(400, "GET /v1/kv?prefix=%7Bt%7D&snapshot=", "").await;
+        for key in ["range/a/1", "range/b"] {
+            api.call(200, &format!("PUT /v1/kv/{key}"), "v").await;
+        }
+        let counted = api.call(200, "GET /v1/count?prefix=range/&separator=/", "").await.json();
+        assert_eq!(counted["prefixes"][1], json!({"prefix": "range/a/", "key_count": 1, "data_bytes": 10}));
+        let begun = api.call(202, "POST /v1/delete-range?prefix=range/", "").await.json();
+        let mut next = json!({"prefix": "range/", "page_token": begun["page_token"]});
+        let deleted = loop {
+            let step = api.http.call("POST /v1/delete-range", next.to_string()).await;
+            match step.status {
+                202 => next["page_token"] = step.json()["page_token"].clone(),
+                _ => break api.post("delete-range", next).await,
+            }
+        };
+        assert_eq!(deleted, json!({"deleted": 2}));
+        api.call(400, "POST /v1/delete-range?prefix=", "").await;
         let mut watch =
             api.http.events(&format!("GET /v1/watch?prefix=%7Bt%7D\nLast-Event-ID: {}", watch.last_id)).await;
         let missed = watch.next().await;

@@ -4,8 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
-use rushkv::budget::Call;
+use rushkv::budget::{Call, User};
 use rushkv::kv::Write;
 use rushkv::limits::SCANS_MAX;
 use rushkv::node::Node;
@@ -13,8 +14,11 @@ use rushkv::proto::v1;
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::request::{Consistency, ScanQuery};
 use rushkv::storage::Kind;
+use rushkv_client::{Keys, ScanOptions};
 use rushkv_testkit::in_process::TestNode;
 use tokio::time::Instant;
+
+use crate::api_ranges::put_all;
 
 fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(60)
@@ -107,6 +111,53 @@ async fn a_scan_of_overwritten_keys_causes_a_flush() {
         };
         node.node.router.scans.scan(query, &Call::internal(until)).await.unwrap();
         assert!(Instant::now() < until, "the memtables still have all old values");
+    }
+    node.stop().await;
+}
+
+/// Each page would otherwise step over all new keys again, in the partitions that have nothing else.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_page_ends_among_hidden_keys_and_the_scan_misses_no_record() {
+    let (_dir, node, client) = crate::api_txn::start(Kind::Fjall).await;
+    put_all(&client, ["a", "m", "z"].map(String::from)).await;
+    let id = client.snapshot([Keys::default()]).await.unwrap().into_id();
+    let snapshot = client.snapshot_with_id(&id).unwrap();
+    put_all(&client, (0..2100).flat_map(|number| [format!("b{{t}}{number}"), format!("n{number}")])).await;
+    for reverse in [false, true] {
+        let query = ScanQuery {
+            start: None,
+            end: None,
+            reverse,
+            limit: 1000,
+            keys_only: true,
+            consistency: Consistency::Linearizable,
+            skip: [].into(),
+            snapshot: Some(id.parse().unwrap()),
+        };
+        let mut anonymous = Call::internal(deadline());
+        anonymous.user = User::Client(None);
+        let page = node.node.router.scans.scan(query, &anonymous).await.unwrap();
+        assert!(page.records.len() == 1 && page.end().is_some(), "{page:?}");
+
+        let records = snapshot.scan(ScanOptions { reverse, ..ScanOptions::all() });
+        let keys: Vec<Bytes> = records.map_ok(|record| record.key).try_collect().await.unwrap();
+        assert_eq!(keys, if reverse { ["z", "m", "a"] } else { ["a", "m", "z"] });
+    }
+    let only_hidden = snapshot.scan(ScanOptions::prefix("b")).try_collect::<Vec<_>>().await.unwrap();
+    assert_eq!(only_hidden, []);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scan_continues_after_a_first_page_that_was_cut_for_its_pipeline() {
+    let (_dir, node, client) = crate::api_txn::start(Kind::Fjall).await;
+    let puts = Vec::from_iter((10..40).map(|number| Write::put(number.to_string(), vec![7; 10_000])));
+    client.batch_write(&puts).await.unwrap();
+    // The first scans start before the client has a pipeline.
+    for limit in (1..=40).rev().chain([30]) {
+        let records = client.scan(ScanOptions::all().limit(limit));
+        let keys: Vec<Bytes> = records.map_ok(|record| record.key).try_collect().await.unwrap();
+        assert!(keys.iter().eq(puts.iter().map(|put| &put.key).take(limit as usize)), "limit {limit}");
     }
     node.stop().await;
 }

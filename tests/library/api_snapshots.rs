@@ -108,17 +108,26 @@ async fn a_snapshot_ends_when_its_changed_keys_fill_the_memory_of_its_user() {
     let (_dir, node, client) = start(Kind::Fjall).await;
     client.put("small", "old").await.unwrap();
     let small = client.snapshot([Keys::one("small")]).await.unwrap();
-    let mut large = Vec::new();
-    for _ in 0..40 {
-        large.push(client.snapshot([Keys::prefix("long/")]).await.unwrap());
-    }
+    let write_all = async |value: &'static str| {
+        let mut snapshots = Vec::new();
+        for _ in 0..40 {
+            snapshots.push(client.snapshot([Keys::prefix("long/")]).await.unwrap());
+        }
+        let writes = Vec::from_iter((0..200).map(|number| Write::put(format!("long/{number:04000}"), value)));
+        assert!(client.batch_write(&writes).await.unwrap().iter().all(Result::is_ok));
+        snapshots
+    };
+    let without_the_keys = write_all("old").await;
+    let large = write_all("new").await;
     client.put("small", "new").await.unwrap();
-    let writes = Vec::from_iter((0..200).map(|number| Write::put(format!("long/{number:04000}"), "")));
-    assert!(client.batch_write(&writes).await.unwrap().iter().all(Result::is_ok));
+    for snapshot in &without_the_keys {
+        let first = snapshot.scan(ScanOptions::prefix("long/")).try_next().await;
+        assert_eq!(first, Ok(None), "keys that are created later cost nothing");
+    }
     let mut errors = Vec::new();
     for snapshot in &large {
         match snapshot.scan(ScanOptions::prefix("long/")).try_next().await {
-            Ok(record) => assert_eq!(record, None),
+            Ok(record) => assert_eq!(record.unwrap().value, "old"),
             Err(error) => errors.push(error),
         }
     }

@@ -9,6 +9,7 @@ mod api_cluster;
 mod api_http;
 mod api_input;
 mod api_kv;
+mod api_ranges;
 mod api_scans;
 mod api_snapshots;
 mod api_txn;

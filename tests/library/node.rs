@@ -173,8 +173,8 @@ async fn pages_are_in_key_order_in_both_directions() {
             };
             let page = node.router.scans.scan(query, &Call::internal(soon())).await.unwrap();
             assert!(page.records.len() <= 17);
-            seen.extend(page.records.into_iter().map(|(key, _)| key));
-            if !page.more {
+            seen.extend(page.records.iter().map(|(key, _)| key.clone()));
+            if page.end().is_none() {
                 break;
             }
         }

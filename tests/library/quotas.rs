@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rushkv::storage::Kind;
 use rushkv_client::error::Reason;
-use rushkv_client::{Client, Condition, Txn, Write};
+use rushkv_client::{Client, Condition, Keys, PutOptions, Txn, Write};
 use rushkv_testkit::cluster::WAIT_MAX;
 use rushkv_testkit::in_process::{ENGINES, TestNode};
 use tokio::time::{Instant, sleep};
@@ -107,4 +107,26 @@ async fn usage_is_exact_after_concurrent_writes_and_a_restart() {
         expect_usage(&node, &expected).await;
         node.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_keys_do_not_count_while_they_wait_for_their_removal() {
+    let (_dir, node, client) = start(Kind::Fjall).await;
+    client.set_quota("cache/", Some(1 << 30)).await.unwrap();
+    client.write(put("cache/stays", 9)).await.unwrap();
+    expect_usage(&node, &[20]).await;
+    // The removal of these keys takes more than two seconds, because they are all in one partition.
+    let expiring = PutOptions { ttl: Some(Duration::from_millis(1)), ..PutOptions::default() };
+    for batch in 0..2 {
+        let puts =
+            (0..4000).map(|number| Write::put_with(format!("cache/{{t}}{batch}-{number}"), "v", expiring));
+        client.batch_write(&Vec::from_iter(puts)).await.unwrap();
+    }
+    expect_usage(&node, &[20]).await;
+
+    // Neither an overwrite nor the removal may subtract an expired key again.
+    client.write(put("cache/{t}1-999", 6)).await.unwrap();
+    assert_eq!(client.delete_range(Keys::prefix("cache/s")).await.unwrap(), 1);
+    expect_usage(&node, &[20]).await;
+    node.stop().await;
 }

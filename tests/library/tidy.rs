@@ -139,6 +139,7 @@ const HOMES: &[(&str, &[&str])] = &[
             "crates/state/src/meta/state.rs",
             "crates/protocol/src/write/effect.rs",
             "crates/tools/src/backup/",
+            "src/router/ranges/walk.rs",
             "src/router/watcher/position.rs",
             "src/cluster/recovery/",
         ],

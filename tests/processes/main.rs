@@ -5,6 +5,7 @@
 mod backup;
 mod bad_input;
 mod cli_node;
+mod cli_ranges;
 mod cluster;
 mod compatibility;
 mod config_program;

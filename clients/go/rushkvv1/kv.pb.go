@@ -1273,6 +1273,352 @@ func (x *ScanResponse) GetPageToken() []byte {
 	return nil
 }
 
+type CountRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Either a prefix, or start (inclusive) and end (exclusive). If all are empty, all keys are counted.
+	Prefix []byte `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Start  []byte `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
+	End    []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
+	// The page_token of the previous response.
+	PageToken []byte `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Also count the keys for each longer prefix that ends with this text, such as "/". Can't be combined with start or end.
+	Separator []byte `protobuf:"bytes,5,opt,name=separator,proto3" json:"separator,omitempty"`
+	// How many separators a longer prefix adds at most, by default 1.
+	Depth         uint32 `protobuf:"varint,6,opt,name=depth,proto3" json:"depth,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CountRequest) Reset() {
+	*x = CountRequest{}
+	mi := &file_rushkv_v1_kv_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CountRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CountRequest) ProtoMessage() {}
+
+func (x *CountRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_kv_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CountRequest.ProtoReflect.Descriptor instead.
+func (*CountRequest) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *CountRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *CountRequest) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *CountRequest) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *CountRequest) GetPageToken() []byte {
+	if x != nil {
+		return x.PageToken
+	}
+	return nil
+}
+
+func (x *CountRequest) GetSeparator() []byte {
+	if x != nil {
+		return x.Separator
+	}
+	return nil
+}
+
+func (x *CountRequest) GetDepth() uint32 {
+	if x != nil {
+		return x.Depth
+	}
+	return 0
+}
+
+type CountResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of keys so far, including those of the earlier responses.
+	KeyCount uint64 `protobuf:"varint,1,opt,name=key_count,json=keyCount,proto3" json:"key_count,omitempty"`
+	// The size of these keys and their values.
+	DataBytes uint64 `protobuf:"varint,2,opt,name=data_bytes,json=dataBytes,proto3" json:"data_bytes,omitempty"`
+	// With a separator: the keys that this call has found, each under the longest of its prefixes. Add up the entries of all
+	// responses, because a prefix can occur in several of them.
+	Prefixes []*PrefixCount `protobuf:"bytes,3,rep,name=prefixes,proto3" json:"prefixes,omitempty"`
+	// Pass this token to continue. Empty once the count is complete.
+	PageToken     []byte `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CountResponse) Reset() {
+	*x = CountResponse{}
+	mi := &file_rushkv_v1_kv_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CountResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CountResponse) ProtoMessage() {}
+
+func (x *CountResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_kv_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CountResponse.ProtoReflect.Descriptor instead.
+func (*CountResponse) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *CountResponse) GetKeyCount() uint64 {
+	if x != nil {
+		return x.KeyCount
+	}
+	return 0
+}
+
+func (x *CountResponse) GetDataBytes() uint64 {
+	if x != nil {
+		return x.DataBytes
+	}
+	return 0
+}
+
+func (x *CountResponse) GetPrefixes() []*PrefixCount {
+	if x != nil {
+		return x.Prefixes
+	}
+	return nil
+}
+
+func (x *CountResponse) GetPageToken() []byte {
+	if x != nil {
+		return x.PageToken
+	}
+	return nil
+}
+
+type PrefixCount struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Prefix        []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	KeyCount      uint64                 `protobuf:"varint,2,opt,name=key_count,json=keyCount,proto3" json:"key_count,omitempty"`
+	DataBytes     uint64                 `protobuf:"varint,3,opt,name=data_bytes,json=dataBytes,proto3" json:"data_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PrefixCount) Reset() {
+	*x = PrefixCount{}
+	mi := &file_rushkv_v1_kv_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PrefixCount) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PrefixCount) ProtoMessage() {}
+
+func (x *PrefixCount) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_kv_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PrefixCount.ProtoReflect.Descriptor instead.
+func (*PrefixCount) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *PrefixCount) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *PrefixCount) GetKeyCount() uint64 {
+	if x != nil {
+		return x.KeyCount
+	}
+	return 0
+}
+
+func (x *PrefixCount) GetDataBytes() uint64 {
+	if x != nil {
+		return x.DataBytes
+	}
+	return 0
+}
+
+type DeleteRangeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Either a prefix, or start (inclusive) and end (exclusive). They must not all be empty.
+	Prefix []byte `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Start  []byte `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
+	End    []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
+	// The page_token of the previous response, or of any earlier one. Without it, a new deletion begins.
+	PageToken     []byte `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteRangeRequest) Reset() {
+	*x = DeleteRangeRequest{}
+	mi := &file_rushkv_v1_kv_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteRangeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteRangeRequest) ProtoMessage() {}
+
+func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_kv_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteRangeRequest.ProtoReflect.Descriptor instead.
+func (*DeleteRangeRequest) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *DeleteRangeRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *DeleteRangeRequest) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *DeleteRangeRequest) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *DeleteRangeRequest) GetPageToken() []byte {
+	if x != nil {
+		return x.PageToken
+	}
+	return nil
+}
+
+type DeleteRangeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of keys that were deleted so far, including those of the earlier responses. It can be too low if a response
+	// was lost, and the cluster has forgotten that call since, as after a restart of all nodes.
+	Deleted uint64 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// Pass this token to continue. Empty once the deletion is complete.
+	PageToken     []byte `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteRangeResponse) Reset() {
+	*x = DeleteRangeResponse{}
+	mi := &file_rushkv_v1_kv_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteRangeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteRangeResponse) ProtoMessage() {}
+
+func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_kv_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteRangeResponse.ProtoReflect.Descriptor instead.
+func (*DeleteRangeResponse) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *DeleteRangeResponse) GetDeleted() uint64 {
+	if x != nil {
+		return x.Deleted
+	}
+	return 0
+}
+
+func (x *DeleteRangeResponse) GetPageToken() []byte {
+	if x != nil {
+		return x.PageToken
+	}
+	return nil
+}
+
 type WriteOperation struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Operation:
@@ -1288,7 +1634,7 @@ type WriteOperation struct {
 
 func (x *WriteOperation) Reset() {
 	*x = WriteOperation{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[14]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1300,7 +1646,7 @@ func (x *WriteOperation) String() string {
 func (*WriteOperation) ProtoMessage() {}
 
 func (x *WriteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[14]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1313,7 +1659,7 @@ func (x *WriteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOperation.ProtoReflect.Descriptor instead.
 func (*WriteOperation) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *WriteOperation) GetOperation() isWriteOperation_Operation {
@@ -1403,7 +1749,7 @@ type WriteOutcome struct {
 
 func (x *WriteOutcome) Reset() {
 	*x = WriteOutcome{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[15]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1415,7 +1761,7 @@ func (x *WriteOutcome) String() string {
 func (*WriteOutcome) ProtoMessage() {}
 
 func (x *WriteOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[15]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1428,7 +1774,7 @@ func (x *WriteOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOutcome.ProtoReflect.Descriptor instead.
 func (*WriteOutcome) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *WriteOutcome) GetOutcome() isWriteOutcome_Outcome {
@@ -1534,7 +1880,7 @@ type OperationError struct {
 
 func (x *OperationError) Reset() {
 	*x = OperationError{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[16]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1546,7 +1892,7 @@ func (x *OperationError) String() string {
 func (*OperationError) ProtoMessage() {}
 
 func (x *OperationError) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[16]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1559,7 +1905,7 @@ func (x *OperationError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperationError.ProtoReflect.Descriptor instead.
 func (*OperationError) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *OperationError) GetReason() string {
@@ -1612,7 +1958,7 @@ type BatchWriteRequest struct {
 
 func (x *BatchWriteRequest) Reset() {
 	*x = BatchWriteRequest{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[17]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1624,7 +1970,7 @@ func (x *BatchWriteRequest) String() string {
 func (*BatchWriteRequest) ProtoMessage() {}
 
 func (x *BatchWriteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[17]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1637,7 +1983,7 @@ func (x *BatchWriteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteRequest.ProtoReflect.Descriptor instead.
 func (*BatchWriteRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *BatchWriteRequest) GetOperations() []*WriteOperation {
@@ -1671,7 +2017,7 @@ type BatchWriteResponse struct {
 
 func (x *BatchWriteResponse) Reset() {
 	*x = BatchWriteResponse{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[18]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1683,7 +2029,7 @@ func (x *BatchWriteResponse) String() string {
 func (*BatchWriteResponse) ProtoMessage() {}
 
 func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[18]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1696,7 +2042,7 @@ func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteResponse.ProtoReflect.Descriptor instead.
 func (*BatchWriteResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *BatchWriteResponse) GetOutcomes() []*WriteOutcome {
@@ -1719,7 +2065,7 @@ type BatchGetRequest struct {
 
 func (x *BatchGetRequest) Reset() {
 	*x = BatchGetRequest{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[19]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1731,7 +2077,7 @@ func (x *BatchGetRequest) String() string {
 func (*BatchGetRequest) ProtoMessage() {}
 
 func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[19]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1744,7 +2090,7 @@ func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetRequest.ProtoReflect.Descriptor instead.
 func (*BatchGetRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *BatchGetRequest) GetKeys() [][]byte {
@@ -1783,7 +2129,7 @@ type BatchGetResult struct {
 
 func (x *BatchGetResult) Reset() {
 	*x = BatchGetResult{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[20]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1795,7 +2141,7 @@ func (x *BatchGetResult) String() string {
 func (*BatchGetResult) ProtoMessage() {}
 
 func (x *BatchGetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[20]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1808,7 +2154,7 @@ func (x *BatchGetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResult.ProtoReflect.Descriptor instead.
 func (*BatchGetResult) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *BatchGetResult) GetResult() isBatchGetResult_Result {
@@ -1895,7 +2241,7 @@ type BatchGetResponse struct {
 
 func (x *BatchGetResponse) Reset() {
 	*x = BatchGetResponse{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[21]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1907,7 +2253,7 @@ func (x *BatchGetResponse) String() string {
 func (*BatchGetResponse) ProtoMessage() {}
 
 func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[21]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1920,7 +2266,7 @@ func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *BatchGetResponse) GetResults() []*BatchGetResult {
@@ -1943,7 +2289,7 @@ type KeyRange struct {
 
 func (x *KeyRange) Reset() {
 	*x = KeyRange{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[22]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1955,7 +2301,7 @@ func (x *KeyRange) String() string {
 func (*KeyRange) ProtoMessage() {}
 
 func (x *KeyRange) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[22]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1968,7 +2314,7 @@ func (x *KeyRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyRange.ProtoReflect.Descriptor instead.
 func (*KeyRange) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{22}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *KeyRange) GetKey() []byte {
@@ -2009,7 +2355,7 @@ type OpenSnapshotRequest struct {
 
 func (x *OpenSnapshotRequest) Reset() {
 	*x = OpenSnapshotRequest{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[23]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2021,7 +2367,7 @@ func (x *OpenSnapshotRequest) String() string {
 func (*OpenSnapshotRequest) ProtoMessage() {}
 
 func (x *OpenSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[23]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2034,7 +2380,7 @@ func (x *OpenSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*OpenSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{23}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *OpenSnapshotRequest) GetRanges() []*KeyRange {
@@ -2054,7 +2400,7 @@ type OpenSnapshotResponse struct {
 
 func (x *OpenSnapshotResponse) Reset() {
 	*x = OpenSnapshotResponse{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[24]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2066,7 +2412,7 @@ func (x *OpenSnapshotResponse) String() string {
 func (*OpenSnapshotResponse) ProtoMessage() {}
 
 func (x *OpenSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[24]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2079,7 +2425,7 @@ func (x *OpenSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*OpenSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{24}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *OpenSnapshotResponse) GetSnapshot() string {
@@ -2098,7 +2444,7 @@ type CloseSnapshotRequest struct {
 
 func (x *CloseSnapshotRequest) Reset() {
 	*x = CloseSnapshotRequest{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[25]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2110,7 +2456,7 @@ func (x *CloseSnapshotRequest) String() string {
 func (*CloseSnapshotRequest) ProtoMessage() {}
 
 func (x *CloseSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[25]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2123,7 +2469,7 @@ func (x *CloseSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*CloseSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{25}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CloseSnapshotRequest) GetSnapshot() string {
@@ -2141,7 +2487,7 @@ type CloseSnapshotResponse struct {
 
 func (x *CloseSnapshotResponse) Reset() {
 	*x = CloseSnapshotResponse{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[26]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2153,7 +2499,7 @@ func (x *CloseSnapshotResponse) String() string {
 func (*CloseSnapshotResponse) ProtoMessage() {}
 
 func (x *CloseSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[26]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2166,7 +2512,7 @@ func (x *CloseSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*CloseSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{26}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{31}
 }
 
 // A transaction can read 32 ranges, 4096 records and 16 MiB, write 3 MiB and return 3 MiB. Beyond that, it fails with
@@ -2188,7 +2534,7 @@ type TxnRequest struct {
 
 func (x *TxnRequest) Reset() {
 	*x = TxnRequest{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[27]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2200,7 +2546,7 @@ func (x *TxnRequest) String() string {
 func (*TxnRequest) ProtoMessage() {}
 
 func (x *TxnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[27]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2213,7 +2559,7 @@ func (x *TxnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRequest.ProtoReflect.Descriptor instead.
 func (*TxnRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{27}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *TxnRequest) GetConditions() []*Condition {
@@ -2273,7 +2619,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[28]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2285,7 +2631,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[28]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2298,7 +2644,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{28}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Condition) GetKey() []byte {
@@ -2462,7 +2808,7 @@ type Unchanged struct {
 
 func (x *Unchanged) Reset() {
 	*x = Unchanged{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[29]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2474,7 +2820,7 @@ func (x *Unchanged) String() string {
 func (*Unchanged) ProtoMessage() {}
 
 func (x *Unchanged) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[29]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2487,7 +2833,7 @@ func (x *Unchanged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unchanged.ProtoReflect.Descriptor instead.
 func (*Unchanged) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{29}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Unchanged) GetPrefix() []byte {
@@ -2542,7 +2888,7 @@ type TxnOperation struct {
 
 func (x *TxnOperation) Reset() {
 	*x = TxnOperation{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[30]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2554,7 +2900,7 @@ func (x *TxnOperation) String() string {
 func (*TxnOperation) ProtoMessage() {}
 
 func (x *TxnOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[30]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2567,7 +2913,7 @@ func (x *TxnOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnOperation.ProtoReflect.Descriptor instead.
 func (*TxnOperation) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{30}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TxnOperation) GetOperation() isTxnOperation_Operation {
@@ -2688,7 +3034,7 @@ type TxnScan struct {
 
 func (x *TxnScan) Reset() {
 	*x = TxnScan{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[31]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2700,7 +3046,7 @@ func (x *TxnScan) String() string {
 func (*TxnScan) ProtoMessage() {}
 
 func (x *TxnScan) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[31]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2713,7 +3059,7 @@ func (x *TxnScan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnScan.ProtoReflect.Descriptor instead.
 func (*TxnScan) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{31}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TxnScan) GetPrefix() []byte {
@@ -2779,7 +3125,7 @@ type TxnResponse struct {
 
 func (x *TxnResponse) Reset() {
 	*x = TxnResponse{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[32]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2791,7 +3137,7 @@ func (x *TxnResponse) String() string {
 func (*TxnResponse) ProtoMessage() {}
 
 func (x *TxnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[32]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2804,7 +3150,7 @@ func (x *TxnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResponse.ProtoReflect.Descriptor instead.
 func (*TxnResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{32}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *TxnResponse) GetSucceeded() bool {
@@ -2859,7 +3205,7 @@ type TxnResult struct {
 
 func (x *TxnResult) Reset() {
 	*x = TxnResult{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[33]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2871,7 +3217,7 @@ func (x *TxnResult) String() string {
 func (*TxnResult) ProtoMessage() {}
 
 func (x *TxnResult) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[33]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2884,7 +3230,7 @@ func (x *TxnResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResult.ProtoReflect.Descriptor instead.
 func (*TxnResult) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{33}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *TxnResult) GetResult() isTxnResult_Result {
@@ -3010,7 +3356,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[34]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3022,7 +3368,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[34]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3035,7 +3381,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{34}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *WatchRequest) GetKey() []byte {
@@ -3114,7 +3460,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[35]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3126,7 +3472,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[35]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3139,7 +3485,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{35}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *WatchResponse) GetReset_() bool {
@@ -3191,7 +3537,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[36]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3203,7 +3549,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[36]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3216,7 +3562,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{36}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Event) GetKind() EventKind {
@@ -3254,6 +3600,7 @@ type PipelineRequest struct {
 	//	*PipelineRequest_Touch
 	//	*PipelineRequest_Add
 	//	*PipelineRequest_Txn
+	//	*PipelineRequest_Scan
 	Call          isPipelineRequest_Call `protobuf_oneof:"call"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3261,7 +3608,7 @@ type PipelineRequest struct {
 
 func (x *PipelineRequest) Reset() {
 	*x = PipelineRequest{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[37]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3273,7 +3620,7 @@ func (x *PipelineRequest) String() string {
 func (*PipelineRequest) ProtoMessage() {}
 
 func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[37]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3286,7 +3633,7 @@ func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineRequest.ProtoReflect.Descriptor instead.
 func (*PipelineRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{37}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PipelineRequest) GetId() uint64 {
@@ -3364,6 +3711,15 @@ func (x *PipelineRequest) GetTxn() *TxnRequest {
 	return nil
 }
 
+func (x *PipelineRequest) GetScan() *ScanRequest {
+	if x != nil {
+		if x, ok := x.Call.(*PipelineRequest_Scan); ok {
+			return x.Scan
+		}
+	}
+	return nil
+}
+
 type isPipelineRequest_Call interface {
 	isPipelineRequest_Call()
 }
@@ -3392,6 +3748,11 @@ type PipelineRequest_Txn struct {
 	Txn *TxnRequest `protobuf:"bytes,9,opt,name=txn,proto3,oneof"`
 }
 
+type PipelineRequest_Scan struct {
+	// Returns only the first message of the scan, which is cut to fit into the pipeline. Needs cluster version 6.
+	Scan *ScanRequest `protobuf:"bytes,10,opt,name=scan,proto3,oneof"`
+}
+
 func (*PipelineRequest_Put) isPipelineRequest_Call() {}
 
 func (*PipelineRequest_Delete) isPipelineRequest_Call() {}
@@ -3403,6 +3764,8 @@ func (*PipelineRequest_Touch) isPipelineRequest_Call() {}
 func (*PipelineRequest_Add) isPipelineRequest_Call() {}
 
 func (*PipelineRequest_Txn) isPipelineRequest_Call() {}
+
+func (*PipelineRequest_Scan) isPipelineRequest_Call() {}
 
 type PipelineResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3418,6 +3781,7 @@ type PipelineResponse struct {
 	//	*PipelineResponse_Touch
 	//	*PipelineResponse_Add
 	//	*PipelineResponse_Txn
+	//	*PipelineResponse_Scan
 	Outcome isPipelineResponse_Outcome `protobuf_oneof:"outcome"`
 	// The leader of the key's partition. Set only if the call was forwarded.
 	Leader        *LeaderHint `protobuf:"bytes,7,opt,name=leader,proto3" json:"leader,omitempty"`
@@ -3427,7 +3791,7 @@ type PipelineResponse struct {
 
 func (x *PipelineResponse) Reset() {
 	*x = PipelineResponse{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[38]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3439,7 +3803,7 @@ func (x *PipelineResponse) String() string {
 func (*PipelineResponse) ProtoMessage() {}
 
 func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[38]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3452,7 +3816,7 @@ func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineResponse.ProtoReflect.Descriptor instead.
 func (*PipelineResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{38}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *PipelineResponse) GetId() uint64 {
@@ -3541,6 +3905,15 @@ func (x *PipelineResponse) GetTxn() *TxnResponse {
 	return nil
 }
 
+func (x *PipelineResponse) GetScan() *ScanResponse {
+	if x != nil {
+		if x, ok := x.Outcome.(*PipelineResponse_Scan); ok {
+			return x.Scan
+		}
+	}
+	return nil
+}
+
 func (x *PipelineResponse) GetLeader() *LeaderHint {
 	if x != nil {
 		return x.Leader
@@ -3587,6 +3960,10 @@ type PipelineResponse_Txn struct {
 	Txn *TxnResponse `protobuf:"bytes,10,opt,name=txn,proto3,oneof"`
 }
 
+type PipelineResponse_Scan struct {
+	Scan *ScanResponse `protobuf:"bytes,11,opt,name=scan,proto3,oneof"`
+}
+
 func (*PipelineResponse_Put) isPipelineResponse_Outcome() {}
 
 func (*PipelineResponse_Delete) isPipelineResponse_Outcome() {}
@@ -3603,6 +3980,8 @@ func (*PipelineResponse_Add) isPipelineResponse_Outcome() {}
 
 func (*PipelineResponse_Txn) isPipelineResponse_Outcome() {}
 
+func (*PipelineResponse_Scan) isPipelineResponse_Outcome() {}
+
 // Contains the same information as the response metadata of single calls.
 type LeaderHint struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3616,7 +3995,7 @@ type LeaderHint struct {
 
 func (x *LeaderHint) Reset() {
 	*x = LeaderHint{}
-	mi := &file_rushkv_v1_kv_proto_msgTypes[39]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3628,7 +4007,7 @@ func (x *LeaderHint) String() string {
 func (*LeaderHint) ProtoMessage() {}
 
 func (x *LeaderHint) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_kv_proto_msgTypes[39]
+	mi := &file_rushkv_v1_kv_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3641,7 +4020,7 @@ func (x *LeaderHint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderHint.ProtoReflect.Descriptor instead.
 func (*LeaderHint) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{39}
+	return file_rushkv_v1_kv_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LeaderHint) GetAddress() string {
@@ -3764,6 +4143,36 @@ const file_rushkv_v1_kv_proto_rawDesc = "" +
 	"\bsnapshot\x18\v \x01(\tR\bsnapshot\"Z\n" +
 	"\fScanResponse\x12+\n" +
 	"\arecords\x18\x01 \x03(\v2\x11.rushkv.v1.RecordR\arecords\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x02 \x01(\fR\tpageToken\"\xa1\x01\n" +
+	"\fCountRequest\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x04 \x01(\fR\tpageToken\x12\x1c\n" +
+	"\tseparator\x18\x05 \x01(\fR\tseparator\x12\x14\n" +
+	"\x05depth\x18\x06 \x01(\rR\x05depth\"\x9e\x01\n" +
+	"\rCountResponse\x12\x1b\n" +
+	"\tkey_count\x18\x01 \x01(\x04R\bkeyCount\x12\x1d\n" +
+	"\n" +
+	"data_bytes\x18\x02 \x01(\x04R\tdataBytes\x122\n" +
+	"\bprefixes\x18\x03 \x03(\v2\x16.rushkv.v1.PrefixCountR\bprefixes\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x04 \x01(\fR\tpageToken\"a\n" +
+	"\vPrefixCount\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x1b\n" +
+	"\tkey_count\x18\x02 \x01(\x04R\bkeyCount\x12\x1d\n" +
+	"\n" +
+	"data_bytes\x18\x03 \x01(\x04R\tdataBytes\"s\n" +
+	"\x12DeleteRangeRequest\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x04 \x01(\fR\tpageToken\"N\n" +
+	"\x13DeleteRangeResponse\x12\x18\n" +
+	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x02 \x01(\fR\tpageToken\"\xd8\x01\n" +
 	"\x0eWriteOperation\x12)\n" +
@@ -3896,7 +4305,7 @@ const file_rushkv_v1_kv_proto_rawDesc = "" +
 	"\x05Event\x12(\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x14.rushkv.v1.EventKindR\x04kind\x12)\n" +
 	"\x06record\x18\x02 \x01(\v2\x11.rushkv.v1.RecordR\x06record\x12\x1a\n" +
-	"\brevision\x18\x03 \x01(\x04R\brevision\"\xd9\x02\n" +
+	"\brevision\x18\x03 \x01(\x04R\brevision\"\x87\x03\n" +
 	"\x0fPipelineRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
 	"\n" +
@@ -3906,8 +4315,10 @@ const file_rushkv_v1_kv_proto_rawDesc = "" +
 	"\x03get\x18\x05 \x01(\v2\x15.rushkv.v1.GetRequestH\x00R\x03get\x12/\n" +
 	"\x05touch\x18\x06 \x01(\v2\x17.rushkv.v1.TouchRequestH\x00R\x05touch\x12)\n" +
 	"\x03add\x18\a \x01(\v2\x15.rushkv.v1.AddRequestH\x00R\x03add\x12)\n" +
-	"\x03txn\x18\t \x01(\v2\x15.rushkv.v1.TxnRequestH\x00R\x03txnB\x06\n" +
-	"\x04call\"\xc0\x03\n" +
+	"\x03txn\x18\t \x01(\v2\x15.rushkv.v1.TxnRequestH\x00R\x03txn\x12,\n" +
+	"\x04scan\x18\n" +
+	" \x01(\v2\x16.rushkv.v1.ScanRequestH\x00R\x04scanB\x06\n" +
+	"\x04call\"\xef\x03\n" +
 	"\x10PipelineResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
 	"\x03put\x18\x02 \x01(\v2\x16.rushkv.v1.PutResponseH\x00R\x03put\x123\n" +
@@ -3919,6 +4330,7 @@ const file_rushkv_v1_kv_proto_rawDesc = "" +
 	"\x03add\x18\t \x01(\v2\x16.rushkv.v1.AddResponseH\x00R\x03add\x12*\n" +
 	"\x03txn\x18\n" +
 	" \x01(\v2\x16.rushkv.v1.TxnResponseH\x00R\x03txn\x12-\n" +
+	"\x04scan\x18\v \x01(\v2\x17.rushkv.v1.ScanResponseH\x00R\x04scan\x12-\n" +
 	"\x06leader\x18\a \x01(\v2\x15.rushkv.v1.LeaderHintR\x06leaderB\t\n" +
 	"\aoutcome\"y\n" +
 	"\n" +
@@ -3936,14 +4348,16 @@ const file_rushkv_v1_kv_proto_rawDesc = "" +
 	"\x0eEVENT_KIND_PUT\x10\x01\x12\x15\n" +
 	"\x11EVENT_KIND_DELETE\x10\x02\x12\x15\n" +
 	"\x11EVENT_KIND_EXPIRE\x10\x03\x12\x14\n" +
-	"\x10EVENT_KIND_TOUCH\x10\x042\xce\x06\n" +
+	"\x10EVENT_KIND_TOUCH\x10\x042\xd8\a\n" +
 	"\x02Kv\x124\n" +
 	"\x03Put\x12\x15.rushkv.v1.PutRequest\x1a\x16.rushkv.v1.PutResponse\x12=\n" +
 	"\x06Delete\x12\x18.rushkv.v1.DeleteRequest\x1a\x19.rushkv.v1.DeleteResponse\x12:\n" +
 	"\x05Touch\x12\x17.rushkv.v1.TouchRequest\x1a\x18.rushkv.v1.TouchResponse\x124\n" +
 	"\x03Add\x12\x15.rushkv.v1.AddRequest\x1a\x16.rushkv.v1.AddResponse\x124\n" +
 	"\x03Get\x12\x15.rushkv.v1.GetRequest\x1a\x16.rushkv.v1.GetResponse\x129\n" +
-	"\x04Scan\x12\x16.rushkv.v1.ScanRequest\x1a\x17.rushkv.v1.ScanResponse0\x01\x12I\n" +
+	"\x04Scan\x12\x16.rushkv.v1.ScanRequest\x1a\x17.rushkv.v1.ScanResponse0\x01\x12:\n" +
+	"\x05Count\x12\x17.rushkv.v1.CountRequest\x1a\x18.rushkv.v1.CountResponse\x12L\n" +
+	"\vDeleteRange\x12\x1d.rushkv.v1.DeleteRangeRequest\x1a\x1e.rushkv.v1.DeleteRangeResponse\x12I\n" +
 	"\n" +
 	"BatchWrite\x12\x1c.rushkv.v1.BatchWriteRequest\x1a\x1d.rushkv.v1.BatchWriteResponse\x12C\n" +
 	"\bBatchGet\x12\x1a.rushkv.v1.BatchGetRequest\x1a\x1b.rushkv.v1.BatchGetResponse\x124\n" +
@@ -3967,7 +4381,7 @@ func file_rushkv_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_rushkv_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_rushkv_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_rushkv_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_rushkv_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),              // 0: rushkv.v1.Consistency
 	(EventKind)(0),                // 1: rushkv.v1.EventKind
@@ -3985,33 +4399,38 @@ var file_rushkv_v1_kv_proto_goTypes = []any{
 	(*GetResponse)(nil),           // 13: rushkv.v1.GetResponse
 	(*ScanRequest)(nil),           // 14: rushkv.v1.ScanRequest
 	(*ScanResponse)(nil),          // 15: rushkv.v1.ScanResponse
-	(*WriteOperation)(nil),        // 16: rushkv.v1.WriteOperation
-	(*WriteOutcome)(nil),          // 17: rushkv.v1.WriteOutcome
-	(*OperationError)(nil),        // 18: rushkv.v1.OperationError
-	(*BatchWriteRequest)(nil),     // 19: rushkv.v1.BatchWriteRequest
-	(*BatchWriteResponse)(nil),    // 20: rushkv.v1.BatchWriteResponse
-	(*BatchGetRequest)(nil),       // 21: rushkv.v1.BatchGetRequest
-	(*BatchGetResult)(nil),        // 22: rushkv.v1.BatchGetResult
-	(*BatchGetResponse)(nil),      // 23: rushkv.v1.BatchGetResponse
-	(*KeyRange)(nil),              // 24: rushkv.v1.KeyRange
-	(*OpenSnapshotRequest)(nil),   // 25: rushkv.v1.OpenSnapshotRequest
-	(*OpenSnapshotResponse)(nil),  // 26: rushkv.v1.OpenSnapshotResponse
-	(*CloseSnapshotRequest)(nil),  // 27: rushkv.v1.CloseSnapshotRequest
-	(*CloseSnapshotResponse)(nil), // 28: rushkv.v1.CloseSnapshotResponse
-	(*TxnRequest)(nil),            // 29: rushkv.v1.TxnRequest
-	(*Condition)(nil),             // 30: rushkv.v1.Condition
-	(*Unchanged)(nil),             // 31: rushkv.v1.Unchanged
-	(*TxnOperation)(nil),          // 32: rushkv.v1.TxnOperation
-	(*TxnScan)(nil),               // 33: rushkv.v1.TxnScan
-	(*TxnResponse)(nil),           // 34: rushkv.v1.TxnResponse
-	(*TxnResult)(nil),             // 35: rushkv.v1.TxnResult
-	(*WatchRequest)(nil),          // 36: rushkv.v1.WatchRequest
-	(*WatchResponse)(nil),         // 37: rushkv.v1.WatchResponse
-	(*Event)(nil),                 // 38: rushkv.v1.Event
-	(*PipelineRequest)(nil),       // 39: rushkv.v1.PipelineRequest
-	(*PipelineResponse)(nil),      // 40: rushkv.v1.PipelineResponse
-	(*LeaderHint)(nil),            // 41: rushkv.v1.LeaderHint
-	nil,                           // 42: rushkv.v1.OperationError.MetadataEntry
+	(*CountRequest)(nil),          // 16: rushkv.v1.CountRequest
+	(*CountResponse)(nil),         // 17: rushkv.v1.CountResponse
+	(*PrefixCount)(nil),           // 18: rushkv.v1.PrefixCount
+	(*DeleteRangeRequest)(nil),    // 19: rushkv.v1.DeleteRangeRequest
+	(*DeleteRangeResponse)(nil),   // 20: rushkv.v1.DeleteRangeResponse
+	(*WriteOperation)(nil),        // 21: rushkv.v1.WriteOperation
+	(*WriteOutcome)(nil),          // 22: rushkv.v1.WriteOutcome
+	(*OperationError)(nil),        // 23: rushkv.v1.OperationError
+	(*BatchWriteRequest)(nil),     // 24: rushkv.v1.BatchWriteRequest
+	(*BatchWriteResponse)(nil),    // 25: rushkv.v1.BatchWriteResponse
+	(*BatchGetRequest)(nil),       // 26: rushkv.v1.BatchGetRequest
+	(*BatchGetResult)(nil),        // 27: rushkv.v1.BatchGetResult
+	(*BatchGetResponse)(nil),      // 28: rushkv.v1.BatchGetResponse
+	(*KeyRange)(nil),              // 29: rushkv.v1.KeyRange
+	(*OpenSnapshotRequest)(nil),   // 30: rushkv.v1.OpenSnapshotRequest
+	(*OpenSnapshotResponse)(nil),  // 31: rushkv.v1.OpenSnapshotResponse
+	(*CloseSnapshotRequest)(nil),  // 32: rushkv.v1.CloseSnapshotRequest
+	(*CloseSnapshotResponse)(nil), // 33: rushkv.v1.CloseSnapshotResponse
+	(*TxnRequest)(nil),            // 34: rushkv.v1.TxnRequest
+	(*Condition)(nil),             // 35: rushkv.v1.Condition
+	(*Unchanged)(nil),             // 36: rushkv.v1.Unchanged
+	(*TxnOperation)(nil),          // 37: rushkv.v1.TxnOperation
+	(*TxnScan)(nil),               // 38: rushkv.v1.TxnScan
+	(*TxnResponse)(nil),           // 39: rushkv.v1.TxnResponse
+	(*TxnResult)(nil),             // 40: rushkv.v1.TxnResult
+	(*WatchRequest)(nil),          // 41: rushkv.v1.WatchRequest
+	(*WatchResponse)(nil),         // 42: rushkv.v1.WatchResponse
+	(*Event)(nil),                 // 43: rushkv.v1.Event
+	(*PipelineRequest)(nil),       // 44: rushkv.v1.PipelineRequest
+	(*PipelineResponse)(nil),      // 45: rushkv.v1.PipelineResponse
+	(*LeaderHint)(nil),            // 46: rushkv.v1.LeaderHint
+	nil,                           // 47: rushkv.v1.OperationError.MetadataEntry
 }
 var file_rushkv_v1_kv_proto_depIdxs = []int32{
 	2,  // 0: rushkv.v1.PutRequest.precondition:type_name -> rushkv.v1.Precondition
@@ -4022,88 +4441,95 @@ var file_rushkv_v1_kv_proto_depIdxs = []int32{
 	3,  // 5: rushkv.v1.GetResponse.record:type_name -> rushkv.v1.Record
 	0,  // 6: rushkv.v1.ScanRequest.consistency:type_name -> rushkv.v1.Consistency
 	3,  // 7: rushkv.v1.ScanResponse.records:type_name -> rushkv.v1.Record
-	4,  // 8: rushkv.v1.WriteOperation.put:type_name -> rushkv.v1.PutRequest
-	6,  // 9: rushkv.v1.WriteOperation.delete:type_name -> rushkv.v1.DeleteRequest
-	8,  // 10: rushkv.v1.WriteOperation.touch:type_name -> rushkv.v1.TouchRequest
-	10, // 11: rushkv.v1.WriteOperation.add:type_name -> rushkv.v1.AddRequest
-	5,  // 12: rushkv.v1.WriteOutcome.put:type_name -> rushkv.v1.PutResponse
-	7,  // 13: rushkv.v1.WriteOutcome.delete:type_name -> rushkv.v1.DeleteResponse
-	18, // 14: rushkv.v1.WriteOutcome.error:type_name -> rushkv.v1.OperationError
-	9,  // 15: rushkv.v1.WriteOutcome.touch:type_name -> rushkv.v1.TouchResponse
-	11, // 16: rushkv.v1.WriteOutcome.add:type_name -> rushkv.v1.AddResponse
-	42, // 17: rushkv.v1.OperationError.metadata:type_name -> rushkv.v1.OperationError.MetadataEntry
-	16, // 18: rushkv.v1.BatchWriteRequest.operations:type_name -> rushkv.v1.WriteOperation
-	17, // 19: rushkv.v1.BatchWriteResponse.outcomes:type_name -> rushkv.v1.WriteOutcome
-	0,  // 20: rushkv.v1.BatchGetRequest.consistency:type_name -> rushkv.v1.Consistency
-	3,  // 21: rushkv.v1.BatchGetResult.record:type_name -> rushkv.v1.Record
-	18, // 22: rushkv.v1.BatchGetResult.error:type_name -> rushkv.v1.OperationError
-	22, // 23: rushkv.v1.BatchGetResponse.results:type_name -> rushkv.v1.BatchGetResult
-	24, // 24: rushkv.v1.OpenSnapshotRequest.ranges:type_name -> rushkv.v1.KeyRange
-	30, // 25: rushkv.v1.TxnRequest.conditions:type_name -> rushkv.v1.Condition
-	32, // 26: rushkv.v1.TxnRequest.then:type_name -> rushkv.v1.TxnOperation
-	32, // 27: rushkv.v1.TxnRequest.otherwise:type_name -> rushkv.v1.TxnOperation
-	31, // 28: rushkv.v1.Condition.unchanged:type_name -> rushkv.v1.Unchanged
-	4,  // 29: rushkv.v1.TxnOperation.put:type_name -> rushkv.v1.PutRequest
-	6,  // 30: rushkv.v1.TxnOperation.delete:type_name -> rushkv.v1.DeleteRequest
-	8,  // 31: rushkv.v1.TxnOperation.touch:type_name -> rushkv.v1.TouchRequest
-	10, // 32: rushkv.v1.TxnOperation.add:type_name -> rushkv.v1.AddRequest
-	12, // 33: rushkv.v1.TxnOperation.get:type_name -> rushkv.v1.GetRequest
-	33, // 34: rushkv.v1.TxnOperation.scan:type_name -> rushkv.v1.TxnScan
-	35, // 35: rushkv.v1.TxnResponse.results:type_name -> rushkv.v1.TxnResult
-	5,  // 36: rushkv.v1.TxnResult.put:type_name -> rushkv.v1.PutResponse
-	7,  // 37: rushkv.v1.TxnResult.delete:type_name -> rushkv.v1.DeleteResponse
-	9,  // 38: rushkv.v1.TxnResult.touch:type_name -> rushkv.v1.TouchResponse
-	11, // 39: rushkv.v1.TxnResult.add:type_name -> rushkv.v1.AddResponse
-	13, // 40: rushkv.v1.TxnResult.get:type_name -> rushkv.v1.GetResponse
-	15, // 41: rushkv.v1.TxnResult.scan:type_name -> rushkv.v1.ScanResponse
-	38, // 42: rushkv.v1.WatchResponse.events:type_name -> rushkv.v1.Event
-	1,  // 43: rushkv.v1.Event.kind:type_name -> rushkv.v1.EventKind
-	3,  // 44: rushkv.v1.Event.record:type_name -> rushkv.v1.Record
-	4,  // 45: rushkv.v1.PipelineRequest.put:type_name -> rushkv.v1.PutRequest
-	6,  // 46: rushkv.v1.PipelineRequest.delete:type_name -> rushkv.v1.DeleteRequest
-	12, // 47: rushkv.v1.PipelineRequest.get:type_name -> rushkv.v1.GetRequest
-	8,  // 48: rushkv.v1.PipelineRequest.touch:type_name -> rushkv.v1.TouchRequest
-	10, // 49: rushkv.v1.PipelineRequest.add:type_name -> rushkv.v1.AddRequest
-	29, // 50: rushkv.v1.PipelineRequest.txn:type_name -> rushkv.v1.TxnRequest
-	5,  // 51: rushkv.v1.PipelineResponse.put:type_name -> rushkv.v1.PutResponse
-	7,  // 52: rushkv.v1.PipelineResponse.delete:type_name -> rushkv.v1.DeleteResponse
-	13, // 53: rushkv.v1.PipelineResponse.get:type_name -> rushkv.v1.GetResponse
-	18, // 54: rushkv.v1.PipelineResponse.error:type_name -> rushkv.v1.OperationError
-	9,  // 55: rushkv.v1.PipelineResponse.touch:type_name -> rushkv.v1.TouchResponse
-	11, // 56: rushkv.v1.PipelineResponse.add:type_name -> rushkv.v1.AddResponse
-	34, // 57: rushkv.v1.PipelineResponse.txn:type_name -> rushkv.v1.TxnResponse
-	41, // 58: rushkv.v1.PipelineResponse.leader:type_name -> rushkv.v1.LeaderHint
-	4,  // 59: rushkv.v1.Kv.Put:input_type -> rushkv.v1.PutRequest
-	6,  // 60: rushkv.v1.Kv.Delete:input_type -> rushkv.v1.DeleteRequest
-	8,  // 61: rushkv.v1.Kv.Touch:input_type -> rushkv.v1.TouchRequest
-	10, // 62: rushkv.v1.Kv.Add:input_type -> rushkv.v1.AddRequest
-	12, // 63: rushkv.v1.Kv.Get:input_type -> rushkv.v1.GetRequest
-	14, // 64: rushkv.v1.Kv.Scan:input_type -> rushkv.v1.ScanRequest
-	19, // 65: rushkv.v1.Kv.BatchWrite:input_type -> rushkv.v1.BatchWriteRequest
-	21, // 66: rushkv.v1.Kv.BatchGet:input_type -> rushkv.v1.BatchGetRequest
-	29, // 67: rushkv.v1.Kv.Txn:input_type -> rushkv.v1.TxnRequest
-	25, // 68: rushkv.v1.Kv.OpenSnapshot:input_type -> rushkv.v1.OpenSnapshotRequest
-	27, // 69: rushkv.v1.Kv.CloseSnapshot:input_type -> rushkv.v1.CloseSnapshotRequest
-	36, // 70: rushkv.v1.Kv.Watch:input_type -> rushkv.v1.WatchRequest
-	39, // 71: rushkv.v1.Kv.Pipeline:input_type -> rushkv.v1.PipelineRequest
-	5,  // 72: rushkv.v1.Kv.Put:output_type -> rushkv.v1.PutResponse
-	7,  // 73: rushkv.v1.Kv.Delete:output_type -> rushkv.v1.DeleteResponse
-	9,  // 74: rushkv.v1.Kv.Touch:output_type -> rushkv.v1.TouchResponse
-	11, // 75: rushkv.v1.Kv.Add:output_type -> rushkv.v1.AddResponse
-	13, // 76: rushkv.v1.Kv.Get:output_type -> rushkv.v1.GetResponse
-	15, // 77: rushkv.v1.Kv.Scan:output_type -> rushkv.v1.ScanResponse
-	20, // 78: rushkv.v1.Kv.BatchWrite:output_type -> rushkv.v1.BatchWriteResponse
-	23, // 79: rushkv.v1.Kv.BatchGet:output_type -> rushkv.v1.BatchGetResponse
-	34, // 80: rushkv.v1.Kv.Txn:output_type -> rushkv.v1.TxnResponse
-	26, // 81: rushkv.v1.Kv.OpenSnapshot:output_type -> rushkv.v1.OpenSnapshotResponse
-	28, // 82: rushkv.v1.Kv.CloseSnapshot:output_type -> rushkv.v1.CloseSnapshotResponse
-	37, // 83: rushkv.v1.Kv.Watch:output_type -> rushkv.v1.WatchResponse
-	40, // 84: rushkv.v1.Kv.Pipeline:output_type -> rushkv.v1.PipelineResponse
-	72, // [72:85] is the sub-list for method output_type
-	59, // [59:72] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	18, // 8: rushkv.v1.CountResponse.prefixes:type_name -> rushkv.v1.PrefixCount
+	4,  // 9: rushkv.v1.WriteOperation.put:type_name -> rushkv.v1.PutRequest
+	6,  // 10: rushkv.v1.WriteOperation.delete:type_name -> rushkv.v1.DeleteRequest
+	8,  // 11: rushkv.v1.WriteOperation.touch:type_name -> rushkv.v1.TouchRequest
+	10, // 12: rushkv.v1.WriteOperation.add:type_name -> rushkv.v1.AddRequest
+	5,  // 13: rushkv.v1.WriteOutcome.put:type_name -> rushkv.v1.PutResponse
+	7,  // 14: rushkv.v1.WriteOutcome.delete:type_name -> rushkv.v1.DeleteResponse
+	23, // 15: rushkv.v1.WriteOutcome.error:type_name -> rushkv.v1.OperationError
+	9,  // 16: rushkv.v1.WriteOutcome.touch:type_name -> rushkv.v1.TouchResponse
+	11, // 17: rushkv.v1.WriteOutcome.add:type_name -> rushkv.v1.AddResponse
+	47, // 18: rushkv.v1.OperationError.metadata:type_name -> rushkv.v1.OperationError.MetadataEntry
+	21, // 19: rushkv.v1.BatchWriteRequest.operations:type_name -> rushkv.v1.WriteOperation
+	22, // 20: rushkv.v1.BatchWriteResponse.outcomes:type_name -> rushkv.v1.WriteOutcome
+	0,  // 21: rushkv.v1.BatchGetRequest.consistency:type_name -> rushkv.v1.Consistency
+	3,  // 22: rushkv.v1.BatchGetResult.record:type_name -> rushkv.v1.Record
+	23, // 23: rushkv.v1.BatchGetResult.error:type_name -> rushkv.v1.OperationError
+	27, // 24: rushkv.v1.BatchGetResponse.results:type_name -> rushkv.v1.BatchGetResult
+	29, // 25: rushkv.v1.OpenSnapshotRequest.ranges:type_name -> rushkv.v1.KeyRange
+	35, // 26: rushkv.v1.TxnRequest.conditions:type_name -> rushkv.v1.Condition
+	37, // 27: rushkv.v1.TxnRequest.then:type_name -> rushkv.v1.TxnOperation
+	37, // 28: rushkv.v1.TxnRequest.otherwise:type_name -> rushkv.v1.TxnOperation
+	36, // 29: rushkv.v1.Condition.unchanged:type_name -> rushkv.v1.Unchanged
+	4,  // 30: rushkv.v1.TxnOperation.put:type_name -> rushkv.v1.PutRequest
+	6,  // 31: rushkv.v1.TxnOperation.delete:type_name -> rushkv.v1.DeleteRequest
+	8,  // 32: rushkv.v1.TxnOperation.touch:type_name -> rushkv.v1.TouchRequest
+	10, // 33: rushkv.v1.TxnOperation.add:type_name -> rushkv.v1.AddRequest
+	12, // 34: rushkv.v1.TxnOperation.get:type_name -> rushkv.v1.GetRequest
+	38, // 35: rushkv.v1.TxnOperation.scan:type_name -> rushkv.v1.TxnScan
+	40, // 36: rushkv.v1.TxnResponse.results:type_name -> rushkv.v1.TxnResult
+	5,  // 37: rushkv.v1.TxnResult.put:type_name -> rushkv.v1.PutResponse
+	7,  // 38: rushkv.v1.TxnResult.delete:type_name -> rushkv.v1.DeleteResponse
+	9,  // 39: rushkv.v1.TxnResult.touch:type_name -> rushkv.v1.TouchResponse
+	11, // 40: rushkv.v1.TxnResult.add:type_name -> rushkv.v1.AddResponse
+	13, // 41: rushkv.v1.TxnResult.get:type_name -> rushkv.v1.GetResponse
+	15, // 42: rushkv.v1.TxnResult.scan:type_name -> rushkv.v1.ScanResponse
+	43, // 43: rushkv.v1.WatchResponse.events:type_name -> rushkv.v1.Event
+	1,  // 44: rushkv.v1.Event.kind:type_name -> rushkv.v1.EventKind
+	3,  // 45: rushkv.v1.Event.record:type_name -> rushkv.v1.Record
+	4,  // 46: rushkv.v1.PipelineRequest.put:type_name -> rushkv.v1.PutRequest
+	6,  // 47: rushkv.v1.PipelineRequest.delete:type_name -> rushkv.v1.DeleteRequest
+	12, // 48: rushkv.v1.PipelineRequest.get:type_name -> rushkv.v1.GetRequest
+	8,  // 49: rushkv.v1.PipelineRequest.touch:type_name -> rushkv.v1.TouchRequest
+	10, // 50: rushkv.v1.PipelineRequest.add:type_name -> rushkv.v1.AddRequest
+	34, // 51: rushkv.v1.PipelineRequest.txn:type_name -> rushkv.v1.TxnRequest
+	14, // 52: rushkv.v1.PipelineRequest.scan:type_name -> rushkv.v1.ScanRequest
+	5,  // 53: rushkv.v1.PipelineResponse.put:type_name -> rushkv.v1.PutResponse
+	7,  // 54: rushkv.v1.PipelineResponse.delete:type_name -> rushkv.v1.DeleteResponse
+	13, // 55: rushkv.v1.PipelineResponse.get:type_name -> rushkv.v1.GetResponse
+	23, // 56: rushkv.v1.PipelineResponse.error:type_name -> rushkv.v1.OperationError
+	9,  // 57: rushkv.v1.PipelineResponse.touch:type_name -> rushkv.v1.TouchResponse
+	11, // 58: rushkv.v1.PipelineResponse.add:type_name -> rushkv.v1.AddResponse
+	39, // 59: rushkv.v1.PipelineResponse.txn:type_name -> rushkv.v1.TxnResponse
+	15, // 60: rushkv.v1.PipelineResponse.scan:type_name -> rushkv.v1.ScanResponse
+	46, // 61: rushkv.v1.PipelineResponse.leader:type_name -> rushkv.v1.LeaderHint
+	4,  // 62: rushkv.v1.Kv.Put:input_type -> rushkv.v1.PutRequest
+	6,  // 63: rushkv.v1.Kv.Delete:input_type -> rushkv.v1.DeleteRequest
+	8,  // 64: rushkv.v1.Kv.Touch:input_type -> rushkv.v1.TouchRequest
+	10, // 65: rushkv.v1.Kv.Add:input_type -> rushkv.v1.AddRequest
+	12, // 66: rushkv.v1.Kv.Get:input_type -> rushkv.v1.GetRequest
+	14, // 67: rushkv.v1.Kv.Scan:input_type -> rushkv.v1.ScanRequest
+	16, // 68: rushkv.v1.Kv.Count:input_type -> rushkv.v1.CountRequest
+	19, // 69: rushkv.v1.Kv.DeleteRange:input_type -> rushkv.v1.DeleteRangeRequest
+	24, // 70: rushkv.v1.Kv.BatchWrite:input_type -> rushkv.v1.BatchWriteRequest
+	26, // 71: rushkv.v1.Kv.BatchGet:input_type -> rushkv.v1.BatchGetRequest
+	34, // 72: rushkv.v1.Kv.Txn:input_type -> rushkv.v1.TxnRequest
+	30, // 73: rushkv.v1.Kv.OpenSnapshot:input_type -> rushkv.v1.OpenSnapshotRequest
+	32, // 74: rushkv.v1.Kv.CloseSnapshot:input_type -> rushkv.v1.CloseSnapshotRequest
+	41, // 75: rushkv.v1.Kv.Watch:input_type -> rushkv.v1.WatchRequest
+	44, // 76: rushkv.v1.Kv.Pipeline:input_type -> rushkv.v1.PipelineRequest
+	5,  // 77: rushkv.v1.Kv.Put:output_type -> rushkv.v1.PutResponse
+	7,  // 78: rushkv.v1.Kv.Delete:output_type -> rushkv.v1.DeleteResponse
+	9,  // 79: rushkv.v1.Kv.Touch:output_type -> rushkv.v1.TouchResponse
+	11, // 80: rushkv.v1.Kv.Add:output_type -> rushkv.v1.AddResponse
+	13, // 81: rushkv.v1.Kv.Get:output_type -> rushkv.v1.GetResponse
+	15, // 82: rushkv.v1.Kv.Scan:output_type -> rushkv.v1.ScanResponse
+	17, // 83: rushkv.v1.Kv.Count:output_type -> rushkv.v1.CountResponse
+	20, // 84: rushkv.v1.Kv.DeleteRange:output_type -> rushkv.v1.DeleteRangeResponse
+	25, // 85: rushkv.v1.Kv.BatchWrite:output_type -> rushkv.v1.BatchWriteResponse
+	28, // 86: rushkv.v1.Kv.BatchGet:output_type -> rushkv.v1.BatchGetResponse
+	39, // 87: rushkv.v1.Kv.Txn:output_type -> rushkv.v1.TxnResponse
+	31, // 88: rushkv.v1.Kv.OpenSnapshot:output_type -> rushkv.v1.OpenSnapshotResponse
+	33, // 89: rushkv.v1.Kv.CloseSnapshot:output_type -> rushkv.v1.CloseSnapshotResponse
+	42, // 90: rushkv.v1.Kv.Watch:output_type -> rushkv.v1.WatchResponse
+	45, // 91: rushkv.v1.Kv.Pipeline:output_type -> rushkv.v1.PipelineResponse
+	77, // [77:92] is the sub-list for method output_type
+	62, // [62:77] is the sub-list for method input_type
+	62, // [62:62] is the sub-list for extension type_name
+	62, // [62:62] is the sub-list for extension extendee
+	0,  // [0:62] is the sub-list for field type_name
 }
 
 func init() { file_rushkv_v1_kv_proto_init() }
@@ -4118,26 +4544,26 @@ func file_rushkv_v1_kv_proto_init() {
 		(*Precondition_Etag)(nil),
 		(*Precondition_Exists)(nil),
 	}
-	file_rushkv_v1_kv_proto_msgTypes[14].OneofWrappers = []any{
+	file_rushkv_v1_kv_proto_msgTypes[19].OneofWrappers = []any{
 		(*WriteOperation_Put)(nil),
 		(*WriteOperation_Delete)(nil),
 		(*WriteOperation_Touch)(nil),
 		(*WriteOperation_Add)(nil),
 	}
-	file_rushkv_v1_kv_proto_msgTypes[15].OneofWrappers = []any{
+	file_rushkv_v1_kv_proto_msgTypes[20].OneofWrappers = []any{
 		(*WriteOutcome_Put)(nil),
 		(*WriteOutcome_Delete)(nil),
 		(*WriteOutcome_Error)(nil),
 		(*WriteOutcome_Touch)(nil),
 		(*WriteOutcome_Add)(nil),
 	}
-	file_rushkv_v1_kv_proto_msgTypes[20].OneofWrappers = []any{
+	file_rushkv_v1_kv_proto_msgTypes[25].OneofWrappers = []any{
 		(*BatchGetResult_Record)(nil),
 		(*BatchGetResult_NotFound)(nil),
 		(*BatchGetResult_Error)(nil),
 		(*BatchGetResult_NotRead)(nil),
 	}
-	file_rushkv_v1_kv_proto_msgTypes[28].OneofWrappers = []any{
+	file_rushkv_v1_kv_proto_msgTypes[33].OneofWrappers = []any{
 		(*Condition_Exists)(nil),
 		(*Condition_Absent)(nil),
 		(*Condition_Etag)(nil),
@@ -4147,7 +4573,7 @@ func file_rushkv_v1_kv_proto_init() {
 		(*Condition_Value)(nil),
 		(*Condition_Unchanged)(nil),
 	}
-	file_rushkv_v1_kv_proto_msgTypes[30].OneofWrappers = []any{
+	file_rushkv_v1_kv_proto_msgTypes[35].OneofWrappers = []any{
 		(*TxnOperation_Put)(nil),
 		(*TxnOperation_Delete)(nil),
 		(*TxnOperation_Touch)(nil),
@@ -4155,8 +4581,8 @@ func file_rushkv_v1_kv_proto_init() {
 		(*TxnOperation_Get)(nil),
 		(*TxnOperation_Scan)(nil),
 	}
-	file_rushkv_v1_kv_proto_msgTypes[32].OneofWrappers = []any{}
-	file_rushkv_v1_kv_proto_msgTypes[33].OneofWrappers = []any{
+	file_rushkv_v1_kv_proto_msgTypes[37].OneofWrappers = []any{}
+	file_rushkv_v1_kv_proto_msgTypes[38].OneofWrappers = []any{
 		(*TxnResult_Put)(nil),
 		(*TxnResult_Delete)(nil),
 		(*TxnResult_Touch)(nil),
@@ -4164,15 +4590,16 @@ func file_rushkv_v1_kv_proto_init() {
 		(*TxnResult_Get)(nil),
 		(*TxnResult_Scan)(nil),
 	}
-	file_rushkv_v1_kv_proto_msgTypes[37].OneofWrappers = []any{
+	file_rushkv_v1_kv_proto_msgTypes[42].OneofWrappers = []any{
 		(*PipelineRequest_Put)(nil),
 		(*PipelineRequest_Delete)(nil),
 		(*PipelineRequest_Get)(nil),
 		(*PipelineRequest_Touch)(nil),
 		(*PipelineRequest_Add)(nil),
 		(*PipelineRequest_Txn)(nil),
+		(*PipelineRequest_Scan)(nil),
 	}
-	file_rushkv_v1_kv_proto_msgTypes[38].OneofWrappers = []any{
+	file_rushkv_v1_kv_proto_msgTypes[43].OneofWrappers = []any{
 		(*PipelineResponse_Put)(nil),
 		(*PipelineResponse_Delete)(nil),
 		(*PipelineResponse_Get)(nil),
@@ -4181,6 +4608,7 @@ func file_rushkv_v1_kv_proto_init() {
 		(*PipelineResponse_Touch)(nil),
 		(*PipelineResponse_Add)(nil),
 		(*PipelineResponse_Txn)(nil),
+		(*PipelineResponse_Scan)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -4188,7 +4616,7 @@ func file_rushkv_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_rushkv_v1_kv_proto_rawDesc), len(file_rushkv_v1_kv_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   41,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

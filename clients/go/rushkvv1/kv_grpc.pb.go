@@ -47,6 +47,8 @@ const (
 	Kv_Add_FullMethodName           = "/rushkv.v1.Kv/Add"
 	Kv_Get_FullMethodName           = "/rushkv.v1.Kv/Get"
 	Kv_Scan_FullMethodName          = "/rushkv.v1.Kv/Scan"
+	Kv_Count_FullMethodName         = "/rushkv.v1.Kv/Count"
+	Kv_DeleteRange_FullMethodName   = "/rushkv.v1.Kv/DeleteRange"
 	Kv_BatchWrite_FullMethodName    = "/rushkv.v1.Kv/BatchWrite"
 	Kv_BatchGet_FullMethodName      = "/rushkv.v1.Kv/BatchGet"
 	Kv_Txn_FullMethodName           = "/rushkv.v1.Kv/Txn"
@@ -76,6 +78,14 @@ type KvClient interface {
 	// Streams the records of a range in key order. To resume an interrupted stream, pass the page_token of the last
 	// message. Without a snapshot, only the records of one partition within one message are from the same instant.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ScanResponse], error)
+	// Counts the keys of a range, and their bytes. A call works for up to a second, which is enough for millions of small keys.
+	// Repeat it with the page_token of each response, until that is empty. Keys that are created or deleted meanwhile may or
+	// may not be counted.
+	Count(ctx context.Context, in *CountRequest, opts ...grpc.CallOption) (*CountResponse, error)
+	// Deletes the keys of a range in small steps, and keeps those that are written after the first call. That call only fixes
+	// this moment, and deletes nothing. Repeat it with the page_token of each response, until that is empty. Each call is safe
+	// to repeat, on any node and at any later time. Needs the rights to read and to write the whole range.
+	DeleteRange(ctx context.Context, in *DeleteRangeRequest, opts ...grpc.CallOption) (*DeleteRangeResponse, error)
 	// Writes many keys. A batch is not all-or-nothing: every operation has its own outcome, and if the precondition of
 	// one fails, the others still take effect. Only operations on keys with the same tag, such as {user:1}, are promised
 	// to be applied together and in order.
@@ -100,7 +110,7 @@ type KvClient interface {
 	// partition. After such an error, after RESOURCE_EXHAUSTED or after a longer silence, call any node with the last
 	// position. A stream whose flow control window stays full for 30 s is cancelled.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
-	// Sends many concurrent calls for single keys on one stream. The calls are independent: if one fails, the others are
+	// Sends many concurrent small calls on one stream. The calls are independent: if one fails, the others are
 	// not affected, and each response is sent as soon as it is ready. Concurrent calls have no defined order, even if
 	// they use the same key. If too many calls are in flight on a stream, the node stops reading until some of them are
 	// done.
@@ -183,6 +193,26 @@ func (c *kvClient) Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallO
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Kv_ScanClient = grpc.ServerStreamingClient[ScanResponse]
+
+func (c *kvClient) Count(ctx context.Context, in *CountRequest, opts ...grpc.CallOption) (*CountResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CountResponse)
+	err := c.cc.Invoke(ctx, Kv_Count_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *kvClient) DeleteRange(ctx context.Context, in *DeleteRangeRequest, opts ...grpc.CallOption) (*DeleteRangeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeleteRangeResponse)
+	err := c.cc.Invoke(ctx, Kv_DeleteRange_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
 
 func (c *kvClient) BatchWrite(ctx context.Context, in *BatchWriteRequest, opts ...grpc.CallOption) (*BatchWriteResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -286,6 +316,14 @@ type KvServer interface {
 	// Streams the records of a range in key order. To resume an interrupted stream, pass the page_token of the last
 	// message. Without a snapshot, only the records of one partition within one message are from the same instant.
 	Scan(*ScanRequest, grpc.ServerStreamingServer[ScanResponse]) error
+	// Counts the keys of a range, and their bytes. A call works for up to a second, which is enough for millions of small keys.
+	// Repeat it with the page_token of each response, until that is empty. Keys that are created or deleted meanwhile may or
+	// may not be counted.
+	Count(context.Context, *CountRequest) (*CountResponse, error)
+	// Deletes the keys of a range in small steps, and keeps those that are written after the first call. That call only fixes
+	// this moment, and deletes nothing. Repeat it with the page_token of each response, until that is empty. Each call is safe
+	// to repeat, on any node and at any later time. Needs the rights to read and to write the whole range.
+	DeleteRange(context.Context, *DeleteRangeRequest) (*DeleteRangeResponse, error)
 	// Writes many keys. A batch is not all-or-nothing: every operation has its own outcome, and if the precondition of
 	// one fails, the others still take effect. Only operations on keys with the same tag, such as {user:1}, are promised
 	// to be applied together and in order.
@@ -310,7 +348,7 @@ type KvServer interface {
 	// partition. After such an error, after RESOURCE_EXHAUSTED or after a longer silence, call any node with the last
 	// position. A stream whose flow control window stays full for 30 s is cancelled.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
-	// Sends many concurrent calls for single keys on one stream. The calls are independent: if one fails, the others are
+	// Sends many concurrent small calls on one stream. The calls are independent: if one fails, the others are
 	// not affected, and each response is sent as soon as it is ready. Concurrent calls have no defined order, even if
 	// they use the same key. If too many calls are in flight on a stream, the node stops reading until some of them are
 	// done.
@@ -342,6 +380,12 @@ func (UnimplementedKvServer) Get(context.Context, *GetRequest) (*GetResponse, er
 }
 func (UnimplementedKvServer) Scan(*ScanRequest, grpc.ServerStreamingServer[ScanResponse]) error {
 	return status.Error(codes.Unimplemented, "method Scan not implemented")
+}
+func (UnimplementedKvServer) Count(context.Context, *CountRequest) (*CountResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Count not implemented")
+}
+func (UnimplementedKvServer) DeleteRange(context.Context, *DeleteRangeRequest) (*DeleteRangeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteRange not implemented")
 }
 func (UnimplementedKvServer) BatchWrite(context.Context, *BatchWriteRequest) (*BatchWriteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method BatchWrite not implemented")
@@ -486,6 +530,42 @@ func _Kv_Scan_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Kv_ScanServer = grpc.ServerStreamingServer[ScanResponse]
 
+func _Kv_Count_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CountRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KvServer).Count(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Kv_Count_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KvServer).Count(ctx, req.(*CountRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Kv_DeleteRange_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteRangeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KvServer).DeleteRange(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Kv_DeleteRange_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KvServer).DeleteRange(ctx, req.(*DeleteRangeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Kv_BatchWrite_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(BatchWriteRequest)
 	if err := dec(in); err != nil {
@@ -620,6 +700,14 @@ var Kv_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Get",
 			Handler:    _Kv_Get_Handler,
+		},
+		{
+			MethodName: "Count",
+			Handler:    _Kv_Count_Handler,
+		},
+		{
+			MethodName: "DeleteRange",
+			Handler:    _Kv_DeleteRange_Handler,
 		},
 		{
 			MethodName: "BatchWrite",

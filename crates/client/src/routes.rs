@@ -20,6 +20,7 @@ use super::load;
 #[derive(Debug)]
 struct Table {
     cluster_id: String,
+    cluster_version: u32,
     epoch: Epoch,
     routing: RoutingTable,
     leaders: BTreeMap<PartitionId, Arc<Endpoint>>,
@@ -70,6 +71,11 @@ impl Routes {
             }
         }
         parts.into_iter().map(|(_, part)| part).collect()
+    }
+
+    /// Returns 0 until a topology has arrived.
+    pub(super) fn cluster_version(&self) -> u32 {
+        self.table.read().as_ref().map_or(0, |table| table.cluster_version)
     }
 
     /// Records that `endpoint` leads the partition of a hash, because it responded without forwarding the call.
@@ -156,6 +162,7 @@ impl Table {
         }
         Ok(Table {
             cluster_id: topology.cluster_id.clone(),
+            cluster_version: topology.cluster_version,
             epoch: Epoch(topology.epoch),
             routing: RoutingTable::new(routes)?,
             leaders,

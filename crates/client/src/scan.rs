@@ -5,6 +5,8 @@
 //! endpoint if necessary. The caller receives each record once and in order. Temporary failures end the scan only if no
 //! message arrives within the client's timeout. If a node stops responding, that timeout starts again for the others.
 //!
+//! Most scans are short, so the first page is requested through a pipeline. If that fails, the streams deal with the cause.
+//!
 //! A task reads one page ahead, so that the server's stream is never left unread while the application is busy.
 //!
 //! If an endpoint can't read some partitions, a stale scan tries the other endpoints. If none of them can read all
@@ -36,6 +38,15 @@ use super::{Client, Record, ScanOptions, Source, kv_client};
 /// If the application reads nothing for this long, the stream of a scan or a watch is closed until it does. Unread messages
 /// take memory in the client and in the node.
 pub(super) const UNREAD_MAX: Duration = Duration::from_millis(200);
+
+/// The first cluster version whose pipelines take scans.
+const PIPELINED_FROM: u32 = 6;
+
+/// A node reads this many records without a thread.
+const FIRST_PAGE_RECORDS: u64 = 256;
+
+/// The attempt in a pipeline takes at most this long, and a quarter of the timeout.
+const FIRST_PAGE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Some records, or `None` after the last one.
 type Page = Result<Option<Vec<v1::Record>>>;
@@ -179,6 +190,10 @@ impl Reader {
     /// Receives the next message. Opens a new stream if none is open, or if the current one breaks.
     async fn next_page(&mut self) -> Result<()> {
         let mut deadline = Instant::now() + self.client.timeout;
+        if let Some(page) = self.try_first_page().await {
+            self.accept(page);
+            return Ok(());
+        }
         let mut has_left_silent_node = false;
         let client = self.client.clone();
         let mut rounds = Rounds::new(&client.inner);
@@ -219,6 +234,35 @@ impl Reader {
         }
     }
 
+    async fn try_first_page(&self) -> Option<v1::ScanResponse> {
+        let Reader { client, request, .. } = self;
+        let routes = &client.inner.routes;
+        if !request.page_token.is_empty()
+            || !request.snapshot.is_empty()
+            || routes.cluster_version() < PIPELINED_FROM
+        {
+            return None;
+        }
+        let leader = self.leader_of_first_key()?;
+        let endpoint = routes.reader_of(partitioning::hash(&request.start)).unwrap_or(leader);
+        if !endpoint.is_healthy() {
+            return None;
+        }
+        let limit = self.remaining.unwrap_or(u64::MAX).min(FIRST_PAGE_RECORDS);
+        let deadline = Instant::now() + (client.timeout / 4).min(FIRST_PAGE_TIME_MAX);
+        client
+            .caller()
+            .try_pipelined(&endpoint, &v1::ScanRequest { limit, ..request.clone() }, deadline)
+            .await
+    }
+
+    fn accept(&mut self, page: v1::ScanResponse) {
+        // The last page has no token.
+        self.exhausted = page.page_token.is_empty();
+        self.request.page_token = page.page_token;
+        self.page = page.records;
+    }
+
     /// Any node could serve a linearizable scan, but one node would then have to merge the records of all scans.
     fn leader_of_first_key(&self) -> Option<Arc<Endpoint>> {
         let v1::ScanRequest { prefix, start, .. } = &self.request;
@@ -247,10 +291,7 @@ impl Reader {
         };
         let (error, responded) = match timeout_at(deadline, open.messages.next()).await {
             Ok(Some(Ok(message))) => {
-                // The last page has no token.
-                self.exhausted = message.page_token.is_empty();
-                self.request.page_token = message.page_token;
-                self.page = message.records;
+                self.accept(message);
                 self.open = Some(ServerStream { fresh: false, ..open });
                 return Ok(());
             }

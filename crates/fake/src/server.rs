@@ -152,6 +152,18 @@ impl v1::kv_server::Kv for State {
         self.act("txn", |state| state.requests.once(id, known, run)).await
     }
 
+    /// Counts and deletions of ranges are tested with real nodes.
+    async fn count(&self, _: Request<v1::CountRequest>) -> Result<Response<v1::CountResponse>, Status> {
+        self.act("count", |_| Err(Status::unimplemented("count"))).await
+    }
+
+    async fn delete_range(
+        &self,
+        _: Request<v1::DeleteRangeRequest>,
+    ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
+        self.act("delete_range", |_| Err(Status::unimplemented("delete_range"))).await
+    }
+
     /// Reads of this snapshot return the present records. What a snapshot shows is tested with real nodes.
     async fn open_snapshot(
         &self,

@@ -93,6 +93,16 @@ impl Keys {
         v1::KeyRange { start: self.start.clone(), end: self.end.clone(), ..v1::KeyRange::default() }
     }
 
+    /// Also refuses the range of all keys, which is what a script gets from a variable that is not set.
+    pub fn check_deletable(&self) -> Result<()> {
+        match *self == Keys::default() {
+            true => {
+                invalid("the prefix is empty, which would delete all keys; set a prefix, a start or an end")
+            }
+            false => self.check(),
+        }
+    }
+
     pub fn check(&self) -> Result<()> {
         check_size("the start of the range is", self.start.len(), KEY_BYTES_MAX, "bytes")?;
         // The end may be the successor of the longest key.

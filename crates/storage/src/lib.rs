@@ -309,6 +309,11 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
     /// Batches are atomic: once a call has seen one write of a batch, all later calls and views see the whole batch.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
+    /// Like [`Engine::get`], for a key that is probably not read again soon. It displaces no other key from the record cache.
+    fn get_once(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        self.get(key)
+    }
+
     /// Returns about how large the value of `key` is, or 0 if there is none. This can be much cheaper than reading it.
     fn value_bytes(&self, key: &[u8]) -> Result<usize> {
         Ok(self.get(key)?.map_or(0, |value| value.len()))

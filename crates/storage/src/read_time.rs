@@ -1,5 +1,6 @@
 //! Predicts whether the next read from an engine will wait for the disk: after one has waited, others probably will.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -18,6 +19,12 @@ const SLOW_PERIOD_FACTOR: u32 = 10;
 /// A wait can take any time, for example if the process is stopped.
 const SLOW_PERIOD_MAX: Duration = Duration::from_secs(10);
 
+thread_local! {
+    /// When the last read of this thread ended, and how often the thread had slept by then. Asking for that costs as much as a
+    /// fast read, so a read that follows at once does not ask again.
+    static LAST_READ: Cell<Option<(Instant, Option<u64>)>> = const { Cell::new(None) };
+}
+
 #[derive(Debug)]
 pub(super) struct ReadTime {
     opened: Instant,
@@ -34,12 +41,18 @@ impl ReadTime {
     /// the core, and more threads would only make that worse.
     pub fn measure<T>(&self, read: impl FnOnce() -> T) -> T {
         let started = Instant::now();
-        let sleeps_before = sleeps();
+        let known = LAST_READ.get().filter(|(ended, _)| started.saturating_duration_since(*ended) < WAIT_MIN);
+        let mut count = known.map_or_else(sleeps, |(_, count)| count);
         let result = read();
-        let took = started.elapsed();
-        if took > WAIT_MIN && (sleeps_before.is_none() || sleeps() != sleeps_before) {
-            self.record_wait(took);
+        let ended = Instant::now();
+        let took = ended.saturating_duration_since(started);
+        if took > WAIT_MIN {
+            let before = std::mem::replace(&mut count, sleeps());
+            if before.is_none() || count != before {
+                self.record_wait(took);
+            }
         }
+        LAST_READ.set(Some((ended, count)));
         result
     }
 

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::read_time::ReadTime;
 use super::stall_detection::{Calls, Monitor};
@@ -59,7 +60,8 @@ struct Shard {
 pub(super) struct CachedEngine<E> {
     engine: E,
     records: Cache<Bytes, CachedValue, Weight>,
-    hasher: RandomState,
+    /// Keeps clients from choosing keys of one shard.
+    seed: u64,
     shards: Box<[Shard]>,
     read_time: ReadTime,
     monitor: Monitor,
@@ -72,14 +74,14 @@ impl<E: Engine> CachedEngine<E> {
             monitor: Monitor::new(engine.kind(), calls),
             engine,
             records: Cache::with_weighter(records_max, cache_bytes, Weight),
-            hasher: RandomState::new(),
+            seed: RandomState::new().hash_one(()),
             shards: std::iter::repeat_with(Shard::default).take(SHARDS).collect(),
             read_time: ReadTime::new(),
         }
     }
 
     fn shard(&self, key: &[u8]) -> &Shard {
-        &self.shards[self.hasher.hash_one(key) as usize % SHARDS]
+        &self.shards[xxh3_64_with_seed(key, self.seed) as usize % SHARDS]
     }
 
     fn start_write(&self, key: &[u8]) {
@@ -146,6 +148,11 @@ impl<E: Engine> Engine for CachedEngine<E> {
             }
         }
         Ok(found)
+    }
+
+    fn get_once(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        let _call = self.monitor.short_call("reading a record");
+        self.read_time.measure(|| self.engine.get(key))
     }
 
     fn value_bytes(&self, key: &[u8]) -> Result<usize> {

@@ -6,6 +6,7 @@
 
 mod counted;
 pub(super) mod page_token;
+mod ranges;
 pub(super) mod scan;
 mod snapshot;
 #[cfg(test)]
@@ -33,6 +34,8 @@ use crate::limits::{BATCH_OPERATIONS_MAX, OPERATION_BYTES, check_key, check_size
 use crate::request::{Attempt, Consistency, Routed, RoutedBatch, Source, WriteBatch};
 use crate::waits::Stopwatch;
 pub(super) use counted::Counted;
+pub(super) use ranges::{Count, DeleteRange};
+pub(super) use scan::FirstPage;
 pub(super) use snapshot::{CloseSnapshot, OpenSnapshot};
 
 /// Executes the requests of all protocols.

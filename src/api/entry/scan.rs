@@ -12,8 +12,8 @@ use rushkv_protocol::prefix_end;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::Request;
 use super::page_token::Range;
+use super::{Counted, Request};
 use crate::access::{Action, Effect};
 use crate::api::Backend;
 use crate::api::admission::caller::Caller;
@@ -37,6 +37,9 @@ const SCAN_PAGES_AHEAD: usize = 1;
 /// The memory of a scan that waits for its turn, with its task and its response stream. It also limits how long the line gets.
 const SCAN_BYTES: usize = 40 * 1024;
 
+/// A record adds at most this much to a message, besides its key and its value.
+const RECORD_BYTES: usize = 80;
+
 /// The memory for each partition that a scan skips, in its own set and in that of the query.
 const SKIPPED_BYTES: usize = 24;
 
@@ -56,40 +59,57 @@ impl Request for v1::ScanRequest {
     }
 
     async fn run(self, node: &Arc<impl Backend>, origin: &Origin, call: &Call) -> Routed<ScanStream> {
-        let start = || {
-            let range = range(&self, &origin.caller)?;
-            let bytes = SCAN_BYTES + self.skip_partitions.len() * SKIPPED_BYTES;
-            let (consistency, snapshot) = match wire::source(self.consistency, &self.snapshot)? {
-                Source::Current(consistency) => (consistency, None),
-                Source::Snapshot(id) if self.skip_partitions.is_empty() => {
-                    (Consistency::Linearizable, Some(id))
-                }
-                Source::Snapshot(_) => return Err(invalid("the scan of a snapshot can't skip partitions")),
-            };
-            let scan = Scan {
-                consistency,
-                snapshot,
-                keys_only: self.keys_only,
-                skip: skipped_partitions(&self)?,
-                remaining: if self.limit == 0 { u64::MAX } else { self.limit },
-                rest: range.resume(&self.page_token)?,
-                range,
-                call: call.clone(),
-                page_timeout: match self.message_timeout_ms {
-                    0 => CALL_DEADLINE_DEFAULT,
-                    timeout => Duration::from_millis(timeout.into()),
-                },
-                share: origin.share.clone(),
-                traffic: origin.traffic(node.traffic()).clone(),
-                _grant: origin.share.reserve(Resource::Requests, bytes)?,
-            };
+        let start = |scan: Scan| {
             let (pages, stream) = mpsc::channel(SCAN_PAGES_AHEAD);
             // The task ends at the end of the range, at the deadline, or when the stream is dropped.
-            tokio::spawn(scan.run(node.clone(), pages));
-            Ok(ScanStream { pages: stream, ended: false })
+            tokio::spawn(scan.run(node.clone(), origin.traffic(node.traffic()).clone(), pages));
+            ScanStream { pages: stream, ended: false }
         };
-        start().into()
+        Scan::new(&self, origin, call).map(start).into()
     }
+}
+
+/// The first message of a scan, which needs no task.
+#[derive(Debug)]
+pub(in crate::api) struct FirstPage {
+    pub scan: v1::ScanRequest,
+    /// The message is cut to this size, unless its first record is larger.
+    pub bytes_max: usize,
+}
+
+impl Request for FirstPage {
+    type Response = v1::ScanResponse;
+
+    fn effect(&self) -> Effect {
+        Effect::Read
+    }
+
+    fn is_stale_read(&self) -> bool {
+        self.scan.is_stale_read()
+    }
+
+    fn check(self, caller: &Caller) -> Result<Self> {
+        Ok(FirstPage { scan: self.scan.check(caller)?, ..self })
+    }
+
+    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, call: &Call) -> Routed<v1::ScanResponse> {
+        let read = async { Scan::new(&self.scan, origin, call)?.next(&**node, self.bytes_max).await };
+        read.await.map(|page| page.message).into()
+    }
+}
+
+impl Counted for FirstPage {
+    fn method(&self) -> &'static str {
+        "Scan"
+    }
+
+    fn sent(page: &v1::ScanResponse) -> (usize, Option<&Error>) {
+        (data_bytes(page), None)
+    }
+}
+
+fn data_bytes(page: &v1::ScanResponse) -> usize {
+    page.records.iter().map(|record| record.key.len() + record.value.len()).sum()
 }
 
 /// Returns the range that a scan requests, regardless of its page token. The caller must have the right to read all of
@@ -134,7 +154,6 @@ struct Scan {
     /// How long the node may take to read a page.
     page_timeout: Duration,
     share: Arc<Share>,
-    traffic: Arc<UserTraffic>,
     _grant: Grant,
 }
 
@@ -150,20 +169,44 @@ struct BufferedPage {
 type Page = Result<BufferedPage>;
 
 impl Scan {
-    async fn run<N: Backend>(mut self, node: Arc<N>, pages: mpsc::Sender<Page>) {
+    fn new(request: &v1::ScanRequest, origin: &Origin, call: &Call) -> Result<Scan> {
+        let range = range(request, &origin.caller)?;
+        let bytes = SCAN_BYTES + request.skip_partitions.len() * SKIPPED_BYTES;
+        let (consistency, snapshot) = match wire::source(request.consistency, &request.snapshot)? {
+            Source::Current(consistency) => (consistency, None),
+            Source::Snapshot(id) if request.skip_partitions.is_empty() => {
+                (Consistency::Linearizable, Some(id))
+            }
+            Source::Snapshot(_) => return Err(invalid("the scan of a snapshot can't skip partitions")),
+        };
+        Ok(Scan {
+            consistency,
+            snapshot,
+            keys_only: request.keys_only,
+            skip: skipped_partitions(request)?,
+            remaining: if request.limit == 0 { u64::MAX } else { request.limit },
+            rest: range.resume(&request.page_token)?,
+            range,
+            call: call.clone(),
+            page_timeout: match request.message_timeout_ms {
+                0 => CALL_DEADLINE_DEFAULT,
+                timeout => Duration::from_millis(timeout.into()),
+            },
+            share: origin.share.clone(),
+            _grant: origin.share.reserve(Resource::Requests, bytes)?,
+        })
+    }
+
+    async fn run<N: Backend>(mut self, node: Arc<N>, traffic: Arc<UserTraffic>, pages: mpsc::Sender<Page>) {
         loop {
             let since = Stopwatch::start();
             self.call.waits = Arc::default();
             let page = tokio::select! {
-                page = self.next(&*node) => page,
+                page = self.next(&*node, usize::MAX) => page,
                 () = pages.closed() => return,
             };
-            let records = page.iter().flat_map(|page| &page.message.records);
-            self.traffic.respond(
-                records.map(|record| record.key.len() + record.value.len()).sum(),
-                page.as_ref().err(),
-            );
-            self.traffic.time("Scan", None, since, &self.call.waits, page.as_ref().err());
+            traffic.respond(page.as_ref().map_or(0, |page| data_bytes(&page.message)), page.as_ref().err());
+            traffic.time("Scan", None, since, &self.call.waits, page.as_ref().err());
             let last = !matches!(page, Ok(BufferedPage { last: false, .. }));
             // If the client has not read its pages by the deadline, the channel closes early. The stream then reports
             // an error.
@@ -174,7 +217,7 @@ impl Scan {
         }
     }
 
-    async fn next<N: Backend>(&mut self, node: &N) -> Result<BufferedPage> {
+    async fn next<N: Backend>(&mut self, node: &N, bytes_max: usize) -> Result<BufferedPage> {
         if self.rest.is_empty() {
             return self.buffer(v1::ScanResponse::default(), true);
         }
@@ -192,23 +235,25 @@ impl Scan {
         };
         let call = self.call.until(Instant::now() + self.page_timeout);
         // The node should return by its deadline. The timeout is a safeguard and expires one second later.
-        let page = tokio::time::timeout_at(call.deadline + Duration::from_secs(1), node.scan(query, &call))
-            .await
-            .unwrap_or_else(|_| Err(scan_deadline_exceeded()))?;
+        let mut page =
+            tokio::time::timeout_at(call.deadline + Duration::from_secs(1), node.scan(query, &call))
+                .await
+                .unwrap_or_else(|_| Err(scan_deadline_exceeded()))?;
+
+        let mut bytes = 0;
+        let fitting = page.records.iter().take_while(|(key, record)| {
+            bytes += key.len() + record.value.len() + RECORD_BYTES;
+            bytes <= bytes_max
+        });
+        page.truncate(fitting.count().max(1));
 
         self.remaining = self.remaining.saturating_sub(page.records.len() as u64);
         let mut page_token = Bytes::new();
-        if page.more {
-            let Some((key, _)) = page.records.last() else {
-                return Err(Error::new(
-                    Reason::Internal,
-                    "the node returned an empty scan page, but reported more records",
-                ));
-            };
-            page_token = self.range.token(key);
-            self.rest = self.rest.after(key);
+        if let Some(end) = page.end() {
+            page_token = self.range.token(end);
+            self.rest = self.rest.after(end);
         }
-        let last = !page.more || self.remaining == 0;
+        let last = page_token.is_empty() || self.remaining == 0;
         let records = page.records.into_iter().map(|(key, found)| {
             let mut record = found.to_wire(key);
             if self.keys_only {

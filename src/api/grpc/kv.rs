@@ -16,7 +16,7 @@ use super::streaming::{Placeholder, encode, encode_watch, with_own_body};
 use crate::api::Backend;
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
-use crate::api::entry::{self, Api, CloseSnapshot, Get, GetBatch, OpenSnapshot};
+use crate::api::entry::{self, Api, CloseSnapshot, Count, DeleteRange, Get, GetBatch, OpenSnapshot};
 use crate::api::wire;
 use crate::error::{Error, Happened, Result, to_status};
 use crate::limits::{CALL_DEADLINE_MAX, MESSAGE_BYTES_MAX, WATCH_DEADLINE_MAX};
@@ -105,6 +105,17 @@ impl<N: Backend> Kv for Service<N> {
         let (origin, request) = (Origin::of(&request).clone(), request.into_inner());
         let pages = respond(self.api.execute(&origin, request, limit).await)?.into_inner();
         Ok(with_own_body(pages.map_ok(|page| encode(&[page]))))
+    }
+
+    async fn count(&self, request: Request<v1::CountRequest>) -> RpcResult<v1::CountResponse> {
+        respond(self.execute(request, Count::from_wire).await)
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<v1::DeleteRangeRequest>,
+    ) -> RpcResult<v1::DeleteRangeResponse> {
+        respond(self.execute(request, DeleteRange::from_wire).await)
     }
 
     async fn txn(&self, request: Request<v1::TxnRequest>) -> RpcResult<v1::TxnResponse> {

@@ -12,14 +12,14 @@ use crate::api::Backend;
 use crate::api::admission::gate::check_cluster;
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
-use crate::api::entry::{Api, Get, check_write};
+use crate::api::entry::{Api, FirstPage, Get, check_write};
 use crate::api::wire;
 use crate::budget::deadline::Deadlines;
-use crate::budget::fair_share::Resource;
+use crate::budget::fair_share::{Resource, Share};
 use crate::error::{Error, Happened, Result};
 use crate::kv::txn::response_bytes;
 use crate::kv::{Txn, Write};
-use crate::limits::CALL_BYTES;
+use crate::limits::{CALL_BYTES, KEY_BYTES_MAX, PIPELINE_MESSAGE_BYTES_MAX};
 use crate::metrics;
 use crate::proto::v1;
 use crate::proto::v1::pipeline_request::Call;
@@ -29,6 +29,9 @@ use crate::request::{Attempt, Routed};
 use crate::transport::Leader;
 
 type Response = v1::PipelineResponse;
+
+/// A larger page would end the pipeline. The rest of the message is for its token.
+const PAGE_BYTES_MAX: usize = PIPELINE_MESSAGE_BYTES_MAX - 2 * KEY_BYTES_MAX;
 
 pub(super) struct KvCalls<N> {
     pub api: Api<N>,
@@ -70,6 +73,7 @@ impl<N: Backend> Calls for KvCalls<N> {
         let parsed = Op::of(id, call);
         let path = match &parsed {
             Ok(Op::Txn(_)) => "/rushkv.v1.Kv/Txn",
+            Ok(Op::Scan(_)) => "/rushkv.v1.Kv/Scan",
             _ if is_read => "/rushkv.v1.Kv/Get",
             Ok(Op::Write(write, _)) => write.action.properties().path,
             _ => "",
@@ -121,6 +125,7 @@ enum Op {
     Txn((Txn, Option<Attempt>)),
     Write(Write, Option<Attempt>),
     Get(bytes::Bytes, crate::request::Source),
+    Scan(Box<v1::ScanRequest>),
 }
 
 impl Op {
@@ -136,7 +141,10 @@ impl Op {
                 ))
             }
             Some(Err(Call::Txn(txn))) => Txn::from_wire(txn).map(Op::Txn),
-            _ => Err(wire::invalid(format!("request {id} is not a put, delete, touch, add, get or txn"))),
+            Some(Err(Call::Scan(scan))) => Ok(Op::Scan(scan)),
+            _ => {
+                Err(wire::invalid(format!("request {id} is not a put, delete, touch, add, get, txn or scan")))
+            }
         }
     }
 
@@ -145,6 +153,7 @@ impl Op {
             Op::Write(write, _) => write.bytes(),
             Op::Get(key, _) => key.len(),
             Op::Txn((txn, _)) => txn.bytes(),
+            Op::Scan(scan) => scan.encoded_len(),
         }
     }
 
@@ -175,23 +184,45 @@ impl Op {
                 BufferedResponse { response, _grant }
             }
             Op::Get(key, source) => {
-                let Routed { result, leader } = api.execute(&origin, Get(key.clone(), source), limit).await;
-                let held = result.and_then(|found| {
+                let found = api.execute(&origin, Get(key.clone(), source), limit).await.map(|found| {
                     let record = found.map(|found| found.to_wire(key));
-                    let bytes =
-                        size_of::<BufferedResponse<Response>>() + record.as_ref().map_or(0, record_bytes);
-                    Ok((Outcome::Get(v1::GetResponse { record }), share.reserve(Resource::Responses, bytes)?))
+                    let bytes = record.as_ref().map_or(0, record_bytes);
+                    (Outcome::Get(v1::GetResponse { record }), bytes)
                 });
-                match held {
-                    Ok((found, _grant)) => {
-                        BufferedResponse { response: response(id, Ok(found), leader, counted), _grant }
-                    }
-                    Err(error) => {
-                        let response = response(id, Err((error, Happened::No)), leader, counted);
-                        BufferedResponse::unchecked(response, share)
-                    }
-                }
+                buffer_read(found, share, (id, counted))
             }
+            Op::Scan(scan) => {
+                let page = FirstPage { scan: *scan, bytes_max: PAGE_BYTES_MAX };
+                // Boxed like a transaction.
+                let found = Box::pin(api.execute(&origin, page, limit)).await.map(|page| {
+                    let bytes = page
+                        .records
+                        .iter()
+                        .map(|record| size_of::<v1::Record>() + record_bytes(record))
+                        .sum();
+                    (Outcome::Scan(page), bytes)
+                });
+                buffer_read(found, share, (id, counted))
+            }
+        }
+    }
+}
+
+/// Reserves the memory for the outcome of a read, whose records have the given size, or refuses it.
+fn buffer_read(
+    Routed { result, leader }: Routed<(Outcome, usize)>,
+    share: &Arc<Share>,
+    (id, counted): (u64, metrics::CallTimer),
+) -> BufferedResponse<Response> {
+    let held = result.and_then(|(found, bytes)| {
+        Ok((found, share.reserve(Resource::Responses, size_of::<BufferedResponse<Response>>() + bytes)?))
+    });
+    match held {
+        Ok((found, _grant)) => {
+            BufferedResponse { response: response(id, Ok(found), leader, counted), _grant }
+        }
+        Err(error) => {
+            BufferedResponse::unchecked(response(id, Err((error, Happened::No)), leader, counted), share)
         }
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use axum::http::{HeaderValue, Method as Verb, StatusCode};
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt as _, TryStreamExt as _};
 
 use super::etags::{self, Verdict};
 use super::reply::{self, Reply};
@@ -13,7 +13,7 @@ use super::request::HttpCall;
 use super::retries::Retries;
 use super::{problem, watch};
 use crate::api::Backend;
-use crate::api::entry::{Api, CloseSnapshot, Get, GetBatch, OpenSnapshot};
+use crate::api::entry::{Api, CloseSnapshot, Count, DeleteRange, FirstPage, Get, GetBatch, OpenSnapshot};
 use crate::api::grpc::kv::{fill, write_outcome};
 use crate::api::wire::{self, invalid};
 use crate::error::{Error, Reason, Result, excerpt, from_operation};
@@ -27,7 +27,7 @@ use crate::proto::v1::write_outcome::Outcome;
 ///
 /// Clients and proxies rewrite paths that contain `..` or `//`, but leave parameters alone. So each operation on one key has
 /// a route that takes the key as a parameter, and a shorter one for keys that people type.
-pub const ROUTES: [(Verb, &str, &str); 17] = [
+pub const ROUTES: [(Verb, &str, &str); 19] = [
     (Verb::GET, "/v1/value", "Get"),
     (Verb::PUT, "/v1/value", "Put"),
     (Verb::DELETE, "/v1/value", "Delete"),
@@ -39,6 +39,8 @@ pub const ROUTES: [(Verb, &str, &str); 17] = [
     (Verb::POST, "/v1/add/{*key}", "Add"),
     (Verb::POST, "/v1/touch/{*key}", "Touch"),
     (Verb::GET, "/v1/kv", "Scan"),
+    (Verb::GET, "/v1/count", "Count"),
+    (Verb::POST, "/v1/delete-range", "DeleteRange"),
     (Verb::POST, "/v1/batch-get", "BatchGet"),
     (Verb::POST, "/v1/batch-write", "BatchWrite"),
     (Verb::POST, "/v1/txn", "Txn"),
@@ -68,6 +70,8 @@ impl<N: Backend> Service<N> {
         match name {
             "Get" => self.get(call).boxed(),
             "Scan" => self.scan(call).boxed(),
+            "Count" => self.count(call).boxed(),
+            "DeleteRange" => self.delete_range(call).boxed(),
             "BatchGet" => self.batch_get(call).boxed(),
             "BatchWrite" => self.batch_write(call).boxed(),
             "Txn" => self.txn(call).boxed(),
@@ -130,9 +134,24 @@ impl<N: Backend> Service<N> {
             let hint = format!("use 1 to {SCAN_MESSAGE_RECORDS}, and page_token for more");
             return Err(invalid(format!("limit is {}; {hint}", scan.limit)));
         }
-        let mut pages = self.api.execute(&call.origin, scan, call.clock.unary()).await.result?;
-        let page = pages.try_next().await?.unwrap_or_default();
-        Ok(call.reply(&page))
+        let page = FirstPage { scan, bytes_max: usize::MAX };
+        Ok(call.reply(&self.api.execute(&call.origin, page, call.clock.unary()).await.result?))
+    }
+
+    async fn count(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {
+        let request = Count::from_wire(call.message(v1::CountRequest::default())?)?;
+        Ok(call.reply(&self.api.execute(&call.origin, request, call.clock.unary()).await.result?))
+    }
+
+    /// The status is 202 until the deletion is complete, so that a script can't overlook the token.
+    async fn delete_range(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {
+        let request = DeleteRange::from_wire(call.message(v1::DeleteRangeRequest::default())?)?;
+        let response = self.api.execute(&call.origin, request, call.clock.unary()).await.result?;
+        let mut reply = call.reply(&response);
+        if !response.page_token.is_empty() {
+            *reply.status_mut() = StatusCode::ACCEPTED;
+        }
+        Ok(reply)
     }
 
     async fn batch_get(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {

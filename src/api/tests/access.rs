@@ -269,13 +269,14 @@ async fn an_open_pipeline_loses_rights_with_its_user() {
         Call::Add(v1::AddRequest { key: "1".into(), delta: 1, ..Default::default() }),
         Call::Get(v1::GetRequest { key: "1".into(), ..Default::default() }),
         Call::Txn(crate::kv::Txn::default().then(crate::kv::Write::delete("1")).to_wire(None)),
+        Call::Scan(Box::default()),
     ] {
         // If there is a new kind of call, add it to the list.
         let expected = match call {
             Call::Put(_) | Call::Delete(_) | Call::Touch(_) | Call::Add(_) | Call::Txn(_) => {
                 Err(("PERMISSION_DENIED".into(), "no".into()))
             }
-            Call::Get(_) => Ok(()),
+            Call::Get(_) | Call::Scan(_) => Ok(()),
         };
         assert_eq!(send(call.clone()).await, expected, "{call:?}");
     }
@@ -283,6 +284,8 @@ async fn an_open_pipeline_loses_rights_with_its_user() {
     server.node.tokens.send_replace(index([user("app", &["read *", "write 3*"], &token, None)]));
     assert_eq!(send(put_key("2")).await, Err(("PERMISSION_DENIED".into(), "no".into())));
     assert_eq!(send(put_key("3")).await, Ok(()));
+    server.node.tokens.send_replace(index([user("app", &["read 3*"], &token, None)]));
+    assert_eq!(send(Call::Scan(Box::default())).await, Err(("PERMISSION_DENIED".into(), "no".into())));
     // Nothing notifies the server when a token expires.
     let expiring = user("app", &["read *"], &token, Some(unix_ms() + 100));
     server.node.tokens.send_replace(index([expiring]));
@@ -554,6 +557,11 @@ mod slow {
                     .to_wire(None)
                     .encode_to_vec(),
             ),
+            ("/rushkv.v1.Kv/Count", Vec::new()),
+            (
+                "/rushkv.v1.Kv/DeleteRange",
+                v1::DeleteRangeRequest { prefix: "app/".into(), ..Default::default() }.encode_to_vec(),
+            ),
             ("/rushkv.v1.Kv/OpenSnapshot", Vec::new()),
             ("/rushkv.v1.Kv/OpenSnapshot", v1::OpenSnapshotRequest { ranges }.encode_to_vec()),
             ("/rushkv.v1.Kv/Watch", v1::WatchRequest::default().encode_to_vec()),
@@ -596,6 +604,7 @@ mod slow {
         {
             let body = match name {
                 "Touch" => r#"{"ttl":"1s"}"#,
+                "DeleteRange" => r#"{"prefix":"app/"}"#,
                 "BatchGet" => r#"{"keys":["app/1","other"]}"#,
                 "BatchWrite" => r#"{"operations":[{"delete":{"key":"app/1"}}]}"#,
                 "Txn" => r#"{"otherwise":[{"delete":{"key":"app/1"}}]}"#,

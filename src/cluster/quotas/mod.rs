@@ -123,28 +123,38 @@ pub(crate) async fn collect(quotas: Arc<Quotas>, pulse: Pulse) -> Ending {
     }
 }
 
-/// Counts one replica after another, if it lacks a prefix. Followers count, too, so that they can take over without a gap.
+/// Counts one replica after another, if it lacks a prefix, and subtracts what has expired. Followers count, too, so that they can take over without a gap.
 pub(crate) async fn count(quotas: Arc<Quotas>, pulse: Pulse) -> Ending {
     loop {
         let prefixes = quotas.prefixes();
         let mut replicas = quotas.replicas.all();
         let mut pause = INTERVAL;
-        let is_counted = |replica: &Replica| {
-            replica.totals.usage.get(&prefixes).is_some_and(|(_, bytes)| !bytes.contains(&None))
-        };
-        replicas.retain(|(_, replica)| {
-            !prefixes.is_empty() && !replica.group.condition().is_stopped() && !is_counted(replica)
-        });
+        replicas.retain(|(_, replica)| !prefixes.is_empty() && !replica.group.condition().is_stopped());
         replicas.sort_by_cached_key(|(_, replica)| !replica.group.leads());
         for (partition, replica) in replicas {
             pulse.beat();
-            if let Err(error) = count_replica(&replica, prefixes.clone()).await {
+            if let Err(error) = update_replica(&replica, &prefixes).await {
                 tracing::warn!(%partition, error, "failed to count the usage of quotas; it is too low until a retry succeeds");
                 pause = PAUSE_AFTER_FAILURE;
             }
         }
         pulse.pause(pause).await;
     }
+}
+
+async fn update_replica(replica: &Replica, prefixes: &[String]) -> Result<(), String> {
+    let is_counted = replica.totals.usage.get(prefixes).is_some_and(|(_, bytes)| !bytes.contains(&None));
+    if !is_counted {
+        count_replica(replica, prefixes.to_vec()).await?;
+    }
+    if replica.totals.expiring_keys() == 0 {
+        return Ok(());
+    }
+    let totals = replica.totals.clone();
+    let passed = replica.group.between_applies(move |keyspace| totals.usage.pass(totals.time(), keyspace));
+    let Some(passed) = passed.await.and_then(Result::transpose) else { return Ok(()) };
+    let totals = replica.totals.clone();
+    runtime::try_blocking(move || totals.usage.subtract(passed?)).await
 }
 
 async fn count_replica(replica: &Replica, prefixes: Vec<String>) -> Result<(), String> {

@@ -101,8 +101,8 @@ impl Replicas {
             let message = "only the leader of a partition proposes its range";
             return invalid(message);
         }
-        if let kv::Command::RemoveExpired(_) = command {
-            let message = "only the leader of a partition removes its expired records";
+        if let kv::Command::RemoveExpired(_) | kv::Command::Delete(_) = command {
+            let message = "only the leader of a partition chooses the records to remove";
             return invalid(message);
         }
         if let kv::Command::Decided(_)

@@ -18,7 +18,9 @@ use crate::kv::txn::steps::{Answer, Prepare, Step};
 use crate::kv::{Keys, Txn, Write};
 use crate::meta::{Actor, UserChange};
 use crate::node::Node;
-use crate::request::{BackfillRequest, Consistency, FeedRequest, KeepSnapshot, ScanQuery, SnapshotId, Span};
+use crate::request::{
+    BackfillRequest, Consistency, FeedRequest, Grouping, KeepSnapshot, ScanQuery, SnapshotId, Span, Stretch,
+};
 use crate::types::{PartitionId, ReplicaId};
 
 /// A key in the same partition as "k".
@@ -105,6 +107,13 @@ fn examples(partition: PartitionId, revision: u64, id: SnapshotId) -> Vec<PeerRe
     assert_each_variant(&steps);
     requests.extend(for_node.map(PeerRequest::from));
     requests.extend(steps.map(|step| peer::Step { partition, step }.into_wire()));
+    let stretch = Box::new(Stretch { partition, generation: 1, keys: Keys::prefix("/") });
+    let grouping = Grouping { common_bytes: 1, separator: "/".into(), depth: 2 };
+    requests.extend([
+        peer::Count { stretch: stretch.clone(), grouping: Some(grouping) }.into_wire(),
+        peer::Mark { stretch: stretch.clone() }.into_wire(),
+        peer::Delete { stretch, mark: 3, id: [4; 16] }.into_wire(),
+    ]);
     assert_each_variant(&requests);
     requests
 }
@@ -147,6 +156,9 @@ async fn no_request_escapes_the_checks_or_its_budget() {
         .await
         .result
         .unwrap();
+    // A count returns this key as a prefix. The tag puts it into the partition of "k".
+    let long_prefix = format!("/{{k}}{}/", "x".repeat(ALLOWANCE as usize - 5));
+    node.router.write(Write::put(long_prefix, ""), None, &Call::internal(soon())).await.result.unwrap();
     let written = node
         .router
         .write(Write::put("k", vec![7; 10_000]), None, &Call::internal(soon()))

@@ -10,6 +10,8 @@
 //! longer has the changes after the cursor, the watcher asks the leader again. If the leader has lost them, too, the watcher
 //! tells its client to forget everything, and starts again.
 //!
+//! Most watches begin with few records in each partition, so a new watcher first asks several leaders at a time.
+//!
 //! The leader keeps the changes of all keys, so heavy writes can displace them while a slow client reads one page. The tail
 //! only has those of watched keys. Therefore, it also keeps an incomplete copy current between two pages.
 //!
@@ -31,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use rushkv_protocol::WatchOptions;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -45,9 +48,10 @@ use super::leaders::Leaders;
 use super::metrics::Metrics;
 use super::retry::PAUSE;
 use crate::budget::Call;
+use crate::budget::fair_share::WATCH_PERMITS;
 use crate::error::{Error, Reason, Result, refused};
 use crate::kv::Keys;
-use crate::kv::feed::{Change, Detail, Effect, Read};
+use crate::kv::feed::{Change, Detail, Effect, Read, Stop};
 use crate::limits::check_size;
 use crate::proto::v1::{Event, WatchResponse};
 use crate::runtime::injected;
@@ -63,6 +67,9 @@ const PROGRESS_STEP: Duration = Duration::from_millis(500);
 /// A watch ends if a leader has not responded for this long, which is enough for an election. With the progress interval,
 /// this is less than [`WATCH_SILENCE_MAX`](crate::limits::WATCH_SILENCE_MAX).
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(4500);
+
+/// A part that takes longer at the start is left to the reads in turn, which know how to wait.
+const TOGETHER_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The memory that a watcher needs for each partition, in bytes.
 const PARTITION_BYTES: usize = 512;
@@ -85,6 +92,8 @@ pub struct Watcher {
     scope: Scope,
     options: WatchOptions,
     phase: Phase,
+    /// Whether nothing has been read yet.
+    is_new: bool,
     position: Position,
     /// The size of the position with which the watch has resumed.
     position_bytes: usize,
@@ -163,6 +172,7 @@ impl Watches {
             scope,
             options,
             phase,
+            is_new: true,
             position,
             position_bytes: given.len(),
             sources: Vec::new(),
@@ -188,6 +198,13 @@ impl Watcher {
 
     /// Waits for the next response. It contains whole revisions, and can exceed the size of a message.
     pub async fn next(&mut self) -> Result<WatchResponse> {
+        if std::mem::take(&mut self.is_new) && self.phase == Phase::CatchingUp {
+            // The future is boxed, because each idle watcher would otherwise need memory for it.
+            let changes = Box::pin(self.start_together()).await;
+            if !changes.is_empty() || self.has_caught_up() {
+                return self.respond(changes);
+            }
+        }
         let progress_at = self.next_progress_time();
         // The number of consecutive partitions whose tails had nothing to report.
         let mut idle_count = 0;
@@ -213,9 +230,7 @@ impl Watcher {
                     }
                 }
             };
-            if !self.options.touches {
-                changes.retain(|change| !matches!(change.effect, Effect::Touch(_)));
-            }
+            self.omit_touches(&mut changes);
             let is_idle = idle_count == self.sources.len();
             // Progress waits for a whole round of the tails, so that it includes all partitions. It does not wait for reads
             // from leaders (after which the count is 0), which can go on for a long time without an event.
@@ -229,6 +244,42 @@ impl Watcher {
                 idle_count = 0;
             }
         }
+    }
+
+    fn omit_touches(&self, changes: &mut Vec<Change>) {
+        if !self.options.touches {
+            changes.retain(|change| !matches!(change.effect, Effect::Touch(_)));
+        }
+    }
+
+    /// Confirms the first parts concurrently, and returns their changes. It stops at a part that needs more than one read, or once
+    /// the changes fill a response. The rest is read in turn.
+    async fn start_together(&mut self) -> Vec<Change> {
+        if self.sources.len() == 1 {
+            return Vec::new();
+        }
+        let deadline = Instant::now() + TOGETHER_TIME_MAX;
+        let (mut batches, mut bytes) = (Vec::new(), 0);
+        let reads = stream::iter(0..self.sources.len()).map(|index| self.ask_leader(index, deadline));
+        let mut reads = reads.buffered(WATCH_PERMITS);
+        while bytes < self.watches.kept_bytes
+            && let Some(Ok(Read::Batch(batch))) = reads.next().await
+            && batch.stop == Stop::Current
+            && batch.page.as_ref().is_none_or(|page| page.next_key.is_none())
+        {
+            let records = batch.page.iter().flat_map(|page| &page.records);
+            bytes += batch.changes.iter().chain(records).map(Change::bytes).sum::<usize>();
+            batches.push(batch);
+        }
+        drop(reads);
+        let mut changes = Vec::new();
+        for (index, batch) in batches.into_iter().enumerate() {
+            self.sources[index].is_confirmed = self.position.advance(index, &batch, &self.scope);
+            changes.extend(batch.into_changes());
+            changes.extend(self.follow_tail(index).unwrap_or_default());
+        }
+        self.omit_touches(&mut changes);
+        changes
     }
 
     fn next_progress_time(&self) -> Instant {

@@ -170,6 +170,10 @@ impl Schemas {
             "Put" | "Add" | "Touch" => {
                 responses["200"]["headers"]["ETag"] = header("The ETag after the write, if the key exists.")
             }
+            "DeleteRange" => {
+                responses["202"] = responses["200"].clone();
+                responses["202"]["description"] = "Not complete yet. Repeat the call with its token.".into();
+            }
             "Watch" => {
                 responses["200"]["content"] = json!({"text/event-stream": {"schema": output}});
                 parameters.push(text_parameter("header", "Last-Event-ID", "Takes the place of position."));

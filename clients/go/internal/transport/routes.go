@@ -19,6 +19,8 @@ type cluster struct {
 	isLeft chan struct{}
 	// epoch is that of the last topology.
 	epoch atomic.Uint64
+	// version is the cluster version in the last topology.
+	version atomic.Uint32
 
 	// mu orders the changes to partitions.
 	mu sync.Mutex

@@ -123,5 +123,6 @@ func (p *Pool) receiveTopology(stream *Stream, own *cluster, timeout time.Durati
 		}
 	}
 	own.replace(topology.Epoch, partitions)
+	own.version.Store(topology.ClusterVersion)
 	return true
 }

@@ -22,6 +22,20 @@ use crate::endpoints::Endpoint;
 const FEW_TAGS_MAX: usize = 16;
 
 impl Caller<'_> {
+    /// Makes one attempt at a read through a pipeline. Returns `None` if there is none, or after any failure.
+    pub(crate) async fn try_pipelined<M: Pipelined>(
+        self,
+        endpoint: &Arc<Endpoint>,
+        message: &M,
+        deadline: Instant,
+    ) -> Option<M::Output> {
+        let codec = Codec { bytes: M::bytes, call: M::call, answer: M::answer };
+        let codec = self.inner.settings.pipelined.then_some(codec)?;
+        let call = codec.start(endpoint, message, deadline.saturating_duration_since(Instant::now()))?;
+        let _in_flight = endpoint.load.add();
+        Some(self.await_pipelined(Kind::Read, endpoint, call, deadline).await?.ok()?.into_inner())
+    }
+
     /// Waits for the response to a call that was sent through a pipeline. Returns the same result as
     /// [`Caller::attempt`], or `None` if the server ended the pipeline before it read the call. In that case, the call
     /// needs a stream of its own.
@@ -146,6 +160,22 @@ impl Pipelined for v1::GetRequest {
 
     fn answer(outcome: Outcome) -> Option<v1::GetResponse> {
         if let Outcome::Get(answer) = outcome { Some(answer) } else { None }
+    }
+}
+
+impl Pipelined for v1::ScanRequest {
+    type Output = v1::ScanResponse;
+
+    fn bytes(&self) -> usize {
+        self.start.len() + self.end.len()
+    }
+
+    fn call(&self) -> Call {
+        Call::Scan(Box::new(self.clone()))
+    }
+
+    fn answer(outcome: Outcome) -> Option<v1::ScanResponse> {
+        if let Outcome::Scan(answer) = outcome { Some(answer) } else { None }
     }
 }
 

@@ -47,6 +47,8 @@ pub fn generate(out: &Path) -> Result<(), Box<dyn Error>> {
     std::fs::write(out.join("schemas.rs"), schemas::generate(&descriptors.file))?;
     tonic_prost_build::configure()
         .bytes(".")
+        // Each call in a pipeline would otherwise be as large as this one.
+        .boxed(".rushkv.v1.PipelineRequest.call.scan")
         .codec_path("crate::proto::codec::ProstCodec")
         .server_mod_attribute(".", "#[cfg(any(test, feature = \"server\"))]")
         .emit_rerun_if_changed(false)

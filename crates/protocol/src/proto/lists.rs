@@ -39,7 +39,9 @@ pub(super) fn check<M: 'static>(message: &[u8]) -> Result<()> {
         BATCH_OPERATIONS_MAX,
         "keys",
     )?;
-    list(of::<M, v1::ScanRequest>(message), &[9], Numbers, "the scan skips", partitions_max, "partitions")?;
+    let scan = |scan, path: &[u32]| list(scan, path, Numbers, "the scan skips", partitions_max, "partitions");
+    scan(of::<M, v1::ScanRequest>(message), &[9])?;
+    scan(of::<M, v1::PipelineRequest>(message), &[10, 9])?;
     let snapshot = of::<M, v1::OpenSnapshotRequest>(message);
     list(snapshot, &[1], Records, "the snapshot has", SNAPSHOT_RANGES_MAX, "ranges")?;
     for (field, unit) in [(1, "conditions"), (2, "operations"), (3, "operations")] {

@@ -231,6 +231,73 @@ pub struct ScanResponse {
     pub page_token: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CountRequest {
+    /// Either a prefix, or start (inclusive) and end (exclusive). If all are empty, all keys are counted.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub start: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub end: ::prost::bytes::Bytes,
+    /// The page_token of the previous response.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub page_token: ::prost::bytes::Bytes,
+    /// Also count the keys for each longer prefix that ends with this text, such as "/". Can't be combined with start or end.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub separator: ::prost::bytes::Bytes,
+    /// How many separators a longer prefix adds at most, by default 1.
+    #[prost(uint32, tag = "6")]
+    pub depth: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CountResponse {
+    /// The number of keys so far, including those of the earlier responses.
+    #[prost(uint64, tag = "1")]
+    pub key_count: u64,
+    /// The size of these keys and their values.
+    #[prost(uint64, tag = "2")]
+    pub data_bytes: u64,
+    /// With a separator: the keys that this call has found, each under the longest of its prefixes. Add up the entries of all
+    /// responses, because a prefix can occur in several of them.
+    #[prost(message, repeated, tag = "3")]
+    pub prefixes: ::prost::alloc::vec::Vec<PrefixCount>,
+    /// Pass this token to continue. Empty once the count is complete.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub page_token: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrefixCount {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub key_count: u64,
+    #[prost(uint64, tag = "3")]
+    pub data_bytes: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteRangeRequest {
+    /// Either a prefix, or start (inclusive) and end (exclusive). They must not all be empty.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub start: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub end: ::prost::bytes::Bytes,
+    /// The page_token of the previous response, or of any earlier one. Without it, a new deletion begins.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub page_token: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteRangeResponse {
+    /// The number of keys that were deleted so far, including those of the earlier responses. It can be too low if a response
+    /// was lost, and the cluster has forgotten that call since, as after a restart of all nodes.
+    #[prost(uint64, tag = "1")]
+    pub deleted: u64,
+    /// Pass this token to continue. Empty once the deletion is complete.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub page_token: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WriteOperation {
     #[prost(oneof = "write_operation::Operation", tags = "1, 2, 3, 4")]
     pub operation: ::core::option::Option<write_operation::Operation>,
@@ -602,7 +669,7 @@ pub struct PipelineRequest {
     /// Timeout in milliseconds. If 0, the default for calls without a deadline applies.
     #[prost(uint32, tag = "2")]
     pub timeout_ms: u32,
-    #[prost(oneof = "pipeline_request::Call", tags = "3, 4, 5, 6, 7, 9")]
+    #[prost(oneof = "pipeline_request::Call", tags = "3, 4, 5, 6, 7, 9, 10")]
     pub call: ::core::option::Option<pipeline_request::Call>,
 }
 /// Nested message and enum types in `PipelineRequest`.
@@ -621,6 +688,9 @@ pub mod pipeline_request {
         Add(super::AddRequest),
         #[prost(message, tag = "9")]
         Txn(super::TxnRequest),
+        /// Returns only the first message of the scan, which is cut to fit into the pipeline. Needs cluster version 6.
+        #[prost(message, tag = "10")]
+        Scan(::prost::alloc::boxed::Box<super::ScanRequest>),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -631,7 +701,7 @@ pub struct PipelineResponse {
     /// The leader of the key's partition. Set only if the call was forwarded.
     #[prost(message, optional, tag = "7")]
     pub leader: ::core::option::Option<LeaderHint>,
-    #[prost(oneof = "pipeline_response::Outcome", tags = "2, 3, 4, 5, 6, 8, 9, 10")]
+    #[prost(oneof = "pipeline_response::Outcome", tags = "2, 3, 4, 5, 6, 8, 9, 10, 11")]
     pub outcome: ::core::option::Option<pipeline_response::Outcome>,
 }
 /// Nested message and enum types in `PipelineResponse`.
@@ -657,6 +727,8 @@ pub mod pipeline_response {
         Add(super::AddResponse),
         #[prost(message, tag = "10")]
         Txn(super::TxnResponse),
+        #[prost(message, tag = "11")]
+        Scan(super::ScanResponse),
     }
 }
 /// Contains the same information as the response metadata of single calls.
@@ -951,6 +1023,51 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Kv", "Scan"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Counts the keys of a range, and their bytes. A call works for up to a second, which is enough for millions of small keys.
+        /// Repeat it with the page_token of each response, until that is empty. Keys that are created or deleted meanwhile may or
+        /// may not be counted.
+        pub async fn count(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CountRequest>,
+        ) -> std::result::Result<tonic::Response<super::CountResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Kv/Count");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Kv", "Count"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Deletes the keys of a range in small steps, and keeps those that are written after the first call. That call only fixes
+        /// this moment, and deletes nothing. Repeat it with the page_token of each response, until that is empty. Each call is safe
+        /// to repeat, on any node and at any later time. Needs the rights to read and to write the whole range.
+        pub async fn delete_range(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteRangeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteRangeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Kv/DeleteRange");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Kv", "DeleteRange"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Writes many keys. A batch is not all-or-nothing: every operation has its own outcome, and if the precondition of
         /// one fails, the others still take effect. Only operations on keys with the same tag, such as {user:1}, are promised
         /// to be applied together and in order.
@@ -1097,7 +1214,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Kv", "Watch"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Sends many concurrent calls for single keys on one stream. The calls are independent: if one fails, the others are
+        /// Sends many concurrent small calls on one stream. The calls are independent: if one fails, the others are
         /// not affected, and each response is sent as soon as it is ready. Concurrent calls have no defined order, even if
         /// they use the same key. If too many calls are in flight on a stream, the node stops reading until some of them are
         /// done.
@@ -1179,6 +1296,23 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::ScanRequest>,
         ) -> std::result::Result<tonic::Response<Self::ScanStream>, tonic::Status>;
+        /// Counts the keys of a range, and their bytes. A call works for up to a second, which is enough for millions of small keys.
+        /// Repeat it with the page_token of each response, until that is empty. Keys that are created or deleted meanwhile may or
+        /// may not be counted.
+        async fn count(
+            &self,
+            request: tonic::Request<super::CountRequest>,
+        ) -> std::result::Result<tonic::Response<super::CountResponse>, tonic::Status>;
+        /// Deletes the keys of a range in small steps, and keeps those that are written after the first call. That call only fixes
+        /// this moment, and deletes nothing. Repeat it with the page_token of each response, until that is empty. Each call is safe
+        /// to repeat, on any node and at any later time. Needs the rights to read and to write the whole range.
+        async fn delete_range(
+            &self,
+            request: tonic::Request<super::DeleteRangeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteRangeResponse>,
+            tonic::Status,
+        >;
         /// Writes many keys. A batch is not all-or-nothing: every operation has its own outcome, and if the precondition of
         /// one fails, the others still take effect. Only operations on keys with the same tag, such as {user:1}, are promised
         /// to be applied together and in order.
@@ -1245,7 +1379,7 @@ pub mod kv_server {
             >
             + std::marker::Send
             + 'static;
-        /// Sends many concurrent calls for single keys on one stream. The calls are independent: if one fails, the others are
+        /// Sends many concurrent small calls on one stream. The calls are independent: if one fails, the others are
         /// not affected, and each response is sent as soon as it is ready. Concurrent calls have no defined order, even if
         /// they use the same key. If too many calls are in flight on a stream, the node stops reading until some of them are
         /// done.
@@ -1585,6 +1719,92 @@ pub mod kv_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Kv/Count" => {
+                    #[allow(non_camel_case_types)]
+                    struct CountSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::CountRequest>
+                    for CountSvc<T> {
+                        type Response = super::CountResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CountRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::count(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CountSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Kv/DeleteRange" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteRangeSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::DeleteRangeRequest>
+                    for DeleteRangeSvc<T> {
+                        type Response = super::DeleteRangeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteRangeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::delete_range(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteRangeSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

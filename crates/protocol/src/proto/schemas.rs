@@ -16,8 +16,10 @@ static COMPACT_REQUEST: Schema = Schema { name: "CompactRequest", fields: &[(1, 
 static CONDITION: Schema = Schema { name: "Condition", fields: &[(1, None), (2, None), (8, None), (9, None), (3, None), (4, None), (5, None), (6, None), (7, Some(&UNCHANGED))] };
 static CONTROL_MOVES_REQUEST: Schema = Schema { name: "ControlMovesRequest", fields: &[(1, None), (2, None), (3, None)] };
 static COPY_POSITION: Schema = Schema { name: "CopyPosition", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None)] };
+static COUNT_REQUEST: Schema = Schema { name: "CountRequest", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None)] };
 static DECLARED_QUOTAS: Schema = Schema { name: "DeclaredQuotas", fields: &[(1, Some(&QUOTA))] };
 static DECLARED_USER: Schema = Schema { name: "DeclaredUser", fields: &[(1, None), (2, None), (3, None)] };
+static DELETE_RANGE_REQUEST: Schema = Schema { name: "DeleteRangeRequest", fields: &[(1, None), (2, None), (3, None), (4, None)] };
 static DELETE_REQUEST: Schema = Schema { name: "DeleteRequest", fields: &[(1, None), (2, Some(&PRECONDITION)), (3, None), (4, None)] };
 static DRAIN_REQUEST: Schema = Schema { name: "DrainRequest", fields: &[(1, None), (2, None)] };
 static FINISH_RESTORE_REQUEST: Schema = Schema { name: "FinishRestoreRequest", fields: &[(1, None), (2, None), (3, Some(&SAVED_USER)), (4, Some(&SETTING)), (5, Some(&SAVED_REVOCATIONS)), (6, Some(&QUOTA))] };
@@ -39,7 +41,7 @@ static LOCATE_KEY_REQUEST: Schema = Schema { name: "LocateKeyRequest", fields: &
 static NEW_TOKEN: Schema = Schema { name: "NewToken", fields: &[(1, None), (2, None)] };
 static OPEN_SNAPSHOT_REQUEST: Schema = Schema { name: "OpenSnapshotRequest", fields: &[(1, Some(&KEY_RANGE))] };
 static OVERVIEW_REQUEST: Schema = Schema { name: "OverviewRequest", fields: &[] };
-static PIPELINE_REQUEST: Schema = Schema { name: "PipelineRequest", fields: &[(1, None), (2, None), (3, Some(&PUT_REQUEST)), (4, Some(&DELETE_REQUEST)), (5, Some(&GET_REQUEST)), (6, Some(&TOUCH_REQUEST)), (7, Some(&ADD_REQUEST)), (9, Some(&TXN_REQUEST))] };
+static PIPELINE_REQUEST: Schema = Schema { name: "PipelineRequest", fields: &[(1, None), (2, None), (3, Some(&PUT_REQUEST)), (4, Some(&DELETE_REQUEST)), (5, Some(&GET_REQUEST)), (6, Some(&TOUCH_REQUEST)), (7, Some(&ADD_REQUEST)), (9, Some(&TXN_REQUEST)), (10, Some(&SCAN_REQUEST))] };
 static PLAN_CHANGE_REQUEST: Schema = Schema { name: "PlanChangeRequest", fields: &[(1, None)] };
 static PRECONDITION: Schema = Schema { name: "Precondition", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None)] };
 static PUT_REQUEST: Schema = Schema { name: "PutRequest", fields: &[(1, None), (2, None), (3, Some(&PRECONDITION)), (4, None), (5, None), (6, None), (7, None)] };
@@ -78,6 +80,8 @@ fn schema_of<M: 'static>() -> Option<&'static Schema> {
     if TypeId::of::<M>() == TypeId::of::<v1::AddRequest>() { return Some(&ADD_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::GetRequest>() { return Some(&GET_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ScanRequest>() { return Some(&SCAN_REQUEST); }
+    if TypeId::of::<M>() == TypeId::of::<v1::CountRequest>() { return Some(&COUNT_REQUEST); }
+    if TypeId::of::<M>() == TypeId::of::<v1::DeleteRangeRequest>() { return Some(&DELETE_RANGE_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::BatchWriteRequest>() { return Some(&BATCH_WRITE_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::BatchGetRequest>() { return Some(&BATCH_GET_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::TxnRequest>() { return Some(&TXN_REQUEST); }

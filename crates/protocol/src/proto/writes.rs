@@ -25,7 +25,7 @@ impl TryFrom<Call> for Operation {
             Call::Delete(request) => Ok(Operation::Delete(request)),
             Call::Touch(request) => Ok(Operation::Touch(request)),
             Call::Add(request) => Ok(Operation::Add(request)),
-            Call::Get(_) | Call::Txn(_) => Err(call),
+            Call::Get(_) | Call::Txn(_) | Call::Scan(_) => Err(call),
         }
     }
 }
@@ -51,7 +51,7 @@ impl PipelineOutcome {
             PipelineOutcome::Touch(response) => Some(Response::Touch(response)),
             PipelineOutcome::Add(response) => Some(Response::Add(response)),
             PipelineOutcome::Error(error) => Some(Response::Error(error)),
-            PipelineOutcome::Get(_) | PipelineOutcome::Txn(_) | PipelineOutcome::Closed(_) => None,
+            PipelineOutcome::Get(_) | PipelineOutcome::Txn(_) | PipelineOutcome::Scan(_) | PipelineOutcome::Closed(_) => None,
         }
     }
 }

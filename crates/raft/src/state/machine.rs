@@ -218,17 +218,29 @@ impl<'a> ApplyBatch<'a> {
     pub fn get(&self, key: &Key) -> storage::Result<Option<Bytes>> {
         match self.writes.get(&key.0) {
             Some(written) => Ok(written.clone()),
-            None => self.read(&key.0),
+            None => self.read(&key.0, storage::Engine::get),
         }
     }
 
-    fn read(&self, key: &[u8]) -> storage::Result<Option<Bytes>> {
+    /// Like [`ApplyBatch::get`], for one of many keys that are deleted or imported: see [`storage::Engine::get_once`].
+    pub fn get_once(&self, key: &Key) -> storage::Result<Option<Bytes>> {
+        match self.writes.get(&key.0) {
+            Some(written) => Ok(written.clone()),
+            None => self.read(&key.0, storage::Engine::get_once),
+        }
+    }
+
+    fn read(
+        &self,
+        key: &[u8],
+        get: impl FnOnce(&(dyn storage::Engine + 'static), &[u8]) -> storage::Result<Option<Bytes>>,
+    ) -> storage::Result<Option<Bytes>> {
         let engine = self.keyspace.engine();
         if let Some(found) = engine.cached(key) {
             return Ok(found);
         }
         self.misses.set(self.misses.get() + 1);
-        if engine.reads_are_fast() { engine.get(key) } else { blocking(|| engine.get(key)) }
+        if engine.reads_are_fast() { get(engine, key) } else { blocking(|| get(engine, key)) }
     }
 
     pub(super) fn misses(&self) -> usize {

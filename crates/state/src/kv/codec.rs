@@ -4,7 +4,7 @@ use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use rushkv_base::codec::{Malformed, decode, encode, verified};
 use rushkv_protocol::Etag;
 
-use super::{Command, Record, Response, StateError};
+use super::{Command, Deletion, Record, Response, StateError};
 
 /// The value that the engine stores for a key: its record or, after a delete, a tombstone until the next checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -140,10 +140,12 @@ pub(super) fn needs_time(command: &[u8]) -> bool {
 
 /// Returns the checksum of the request that an encoded command stands for.
 pub(super) fn request_checksum(command: &[u8]) -> u32 {
-    /// The position of [`Command::Decided`] among the variants.
+    /// The positions of [`Command::Decided`] and [`Command::Delete`] among the variants.
     const DECIDED: u8 = 7;
+    const DELETE: u8 = 14;
     match *command {
         [_, DECIDED, a, b, c, d, ..] => u32::from_le_bytes([a, b, c, d]),
+        [_, DELETE, ..] => rushkv_raft::checksum(Deletion::REQUEST),
         _ => rushkv_raft::checksum(command),
     }
 }
@@ -171,6 +173,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, Malformed> {
             finished.intents.iter().flat_map(|intent| intent.records.keys()).map(Bytes::len).max()
         }
         Command::Import(import) => import.records.keys().map(Bytes::len).max(),
+        Command::Delete(deletion) => deletion.keys.iter().map(Bytes::len).max(),
         Command::RemoveExpired(expired) => expired.iter().map(|one| one.key.len()).max(),
         Command::Seal
         | Command::Unseal

@@ -1,7 +1,7 @@
 //! Expiry of records, and the task that removes expired records.
 //! `docs/decisions/expiry-and-locks.md` explains the design.
 
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use rushkv_base::codec::{Malformed, Reader};
 use rushkv_base::runtime;
-use rushkv_raft::{Group, Keyspace, ProposeError, Role, StateError};
+use rushkv_raft::{Group, Keyspace, KeyspaceView, ProposeError, Role, StateError};
 use rushkv_storage::Order;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -301,8 +301,7 @@ pub(super) fn find_expired(
             due.has_more = true;
             break;
         }
-        let mut value = Reader::new("expiry index", value);
-        let (revision, value_bytes) = (value.u64()?, value.u64()?);
+        let (revision, value_bytes) = split_index_value(value)?;
         // The command contains the keys, so their size is always limited.
         bytes = (value_bytes / u64::from(boost)).saturating_add(bytes + key.len() as u64);
         due.expired.push(Expired { key, expiry, revision });
@@ -314,6 +313,26 @@ pub(super) fn find_expired(
     // The next search has to find the skipped records, and those that an intent adds late.
     due.end = due.end.min(index_key(frozen.earliest(now), &[]));
     Ok(due)
+}
+
+/// Iterates over the keys that expire at these times, each with the size of its value.
+pub(super) fn sizes_of_expiring(
+    view: &KeyspaceView,
+    expiries: Range<u64>,
+) -> impl Iterator<Item = Result<(Bytes, u64), StateError>> {
+    let [start, end] = [expiries.start, expiries.end].map(|expiry| index_key(expiry, &[]));
+    view.scan((Bound::Included(start), Bound::Excluded(end)), Order::Ascending).map(|pair| {
+        let (index_key, value) = pair?;
+        let (_, key) = split_index_key(index_key)?;
+        let (_, value_bytes) = split_index_value(value)?;
+        Ok((key, value_bytes))
+    })
+}
+
+/// Splits the result of [`index_value`].
+fn split_index_value(value: Bytes) -> Result<(u64, u64), Malformed> {
+    let mut value = Reader::new("expiry index", value);
+    Ok((value.u64()?, value.u64()?))
 }
 
 /// Splits an expiry index key into the expiry and the record's key.

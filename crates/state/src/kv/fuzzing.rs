@@ -151,6 +151,7 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         Command::Finished(Finished { index: 1, intents: vec![released] }),
         Command::Forget(vec![attempt]),
         Command::Lift(super::Lift { revision: 5, etag_seed: 6 }),
+        Command::Delete(super::Deletion { revision: 5, keys: vec![key.clone()] }),
     ];
     let answers = [
         Response::Outcomes(outcomes.to_vec()),

@@ -14,13 +14,14 @@
 //! - `e` followed by an expiry and a key: the expiry index
 //! - `x` and `y`: the intents and the decisions of [transactions](super::txn)
 
+mod checks;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use rushkv_base::codec::{Malformed, encode};
-use rushkv_base::corruption::OUTVOTED;
+use rushkv_base::codec::encode;
 use rushkv_base::runtime::injected;
 use rushkv_protocol::txn::effect::Changed;
 use rushkv_protocol::write::effect::{Effect, Moment};
@@ -36,11 +37,11 @@ use super::expiry::{Expired, Time, index_key, index_value};
 use super::feed::{Recorder, Ring};
 use super::read::{check_assigned, live, replaced_records, verify};
 use super::seals::Seals;
-use super::totals::{Bookkeeping, Summary, count};
+use super::totals::{Bookkeeping, Summary};
 use super::txn::apply::Keeper;
 use super::txn::{Finished, Prepared, Released};
 use super::{
-    Command, Decided, HashAt, Import, Imported, Outcome, Record, Rejection, Response, Totals, Verdict, Write,
+    Command, Decided, Deletion, Import, Imported, Outcome, Record, Rejection, Response, Totals, Write,
 };
 use crate::placement;
 
@@ -56,6 +57,9 @@ pub(super) const EXPIRIES: u8 = b'e';
 
 /// Maximum number of tombstones to delete in one batch. This limit prevents a very large batch after a checkpoint.
 const TOMBSTONES_PER_BATCH: usize = 1024;
+
+/// More records in one entry, as in an import, would only displace others from the record cache.
+const BULK_RECORDS_MIN: usize = 128;
 
 /// The state machine of a partition.
 #[derive(Debug)]
@@ -212,6 +216,35 @@ impl Machine {
         Ok(Response::Done)
     }
 
+    fn apply_deletion(
+        &mut self,
+        index: u64,
+        Deletion { revision, keys }: Deletion,
+        batch: &mut ApplyBatch<'_>,
+    ) -> Result<Response, StateError> {
+        if !self.serves_all(index, keys.iter()) {
+            return Ok(Response::Moved);
+        }
+        let at = self.moment(index, batch);
+        let mut deleted = 0;
+        for key in keys {
+            if index <= self.replay_until && has_taken_effect(index, &key, batch)? {
+                continue;
+            }
+            let record_key = batch.key([&[RECORD], &key]);
+            let stored = live(&key, batch.get_once(&record_key)?)?;
+            if let Some(old) = stored.filter(|record| record.mod_revision <= revision) {
+                deleted += u64::from(!old.has_expired(at.now));
+                self.replace((index, at), (key, record_key), Some(old), None, batch);
+            }
+        }
+        Ok(Response::Deleted(deleted))
+    }
+
+    fn serves_all<'k>(&self, index: u64, mut keys: impl Iterator<Item = &'k Bytes>) -> bool {
+        self.assignments.at(index).is_some_and(|range| keys.all(|key| range.serves(placement::hash(key))))
+    }
+
     fn advance_time(&mut self, index: u64, now: u64) {
         // During a replay, the stored time may be newer than this log entry.
         if index >= self.time.index {
@@ -239,10 +272,12 @@ impl Machine {
         at: Moment,
         batch: &mut ApplyBatch<'_>,
     ) -> Result<(), StateError> {
+        let is_bulk = records.len() > BULK_RECORDS_MIN;
         for (key, new) in records {
             if index > self.replay_until || !has_taken_effect(index, &key, batch)? {
                 let record_key = batch.key([&[RECORD], &key]);
-                let old = live(&key, batch.get(&record_key)?)?;
+                let old = if is_bulk { batch.get_once(&record_key)? } else { batch.get(&record_key)? };
+                let old = live(&key, old)?;
                 self.replace((index, at), (key, record_key), old, new, batch);
             }
         }
@@ -284,7 +319,7 @@ impl Machine {
         let replaced = old.as_ref().map(|old| (old, self.summary.subtract(&key, old) as u64));
         self.feed.record(&key, replaced, new.as_ref(), self.assignments.revision(index), at);
         self.totals.usage.replace(&key, old.as_ref(), new.as_ref());
-        self.totals.pending.pins.keep(&key, old.as_ref());
+        self.totals.pending.pins.keep(&key, old.as_ref(), new.as_ref());
         if old.is_some() || new.is_some() {
             self.last_change = self.last_change.max(index);
         }
@@ -361,61 +396,6 @@ impl Machine {
             return Ok(Vec::new());
         }
         ops.iter().map(|op| has_taken_effect(index, &op.key, batch)).collect()
-    }
-
-    /// Finds the remaining tombstones and verifies the totals. During a replay, the records may be newer than the
-    /// totals, so the totals are recomputed instead. Returns the log index of the newest write.
-    fn recount(&mut self, keyspace: &Keyspace, replay: bool) -> Result<u64, StateError> {
-        let Some(mut counted) = count(&keyspace.long_view()?, |_| true)? else { return Ok(0) };
-        if !replay && counted.summary != self.summary {
-            return Err(StateError::Malformed(self.summary.mismatch(&counted.summary)));
-        }
-        self.summary = counted.summary;
-        counted.tombstones.sort_by_key(|(_, revision)| *revision);
-        self.tombstones = counted.tombstones.into();
-        Ok(counted.newest)
-    }
-
-    /// Applies the result of a consistency check.
-    fn apply_verdict(
-        &mut self,
-        index: u64,
-        verdict: Verdict,
-        batch: &mut ApplyBatch<'_>,
-    ) -> Result<(), StateError> {
-        let halted = match verdict {
-            Verdict::Majority { check_index, hash } => {
-                // A replay skips the comparison, because it was made when the verdict was first applied.
-                let own = self.recent_hashes.at(check_index).filter(|_| index > self.replay_until);
-                if let Some(own) = own.filter(|own| *own != hash) {
-                    let problem = format!(
-                        "their hash at log index {check_index} is {own:032x}; {OUTVOTED} {hash:032x}"
-                    );
-                    return Err(StateError::Malformed(Malformed::new("records", problem)));
-                }
-                false
-            }
-            Verdict::NoMajority { .. } => true,
-        };
-        let before = self.halts.clone();
-        match halted {
-            true => self.halts.seal(index),
-            false => self.halts.unseal(index),
-        }
-        if self.halts != before {
-            batch.put(batch.key([HALTS]), self.halts.encode());
-        }
-        Ok(())
-    }
-
-    fn check_index(&mut self, index: u64, batch: &mut ApplyBatch<'_>) -> Bytes {
-        let hash = self.summary.hash_with(self.assignments.at(index)).wrapping_add(self.txns.hash().into());
-        // During a replay, the records may be newer than this log entry, so their hash would be wrong.
-        if index > self.replay_until {
-            self.recent_hashes.set(index, hash);
-            batch.put(batch.key([HASHES]), self.recent_hashes.encode());
-        }
-        encode(&Response::Hash(HashAt { index, hash }))
     }
 
     fn store_totals(&mut self, batch: &mut ApplyBatch<'_>) {
@@ -553,10 +533,9 @@ impl rushkv_raft::Machine for Machine {
                 self.remove_expired(index, expired, batch)?;
                 return Ok(encode(&Response::Done));
             }
-            Command::Writes(ops) => match self.assignments.at(index) {
-                Some(assignment) if holds_all(assignment, &ops) => ops,
-                _ => return Ok(encode(&Response::Moved)),
-            },
+            Command::Writes(ops) if self.serves_all(index, ops.iter().map(|op| &op.key)) => ops,
+            Command::Writes(_) => return Ok(encode(&Response::Moved)),
+            Command::Delete(deletion) => return Ok(encode(&self.apply_deletion(index, deletion, batch)?)),
             Command::Assign(assignment) => {
                 self.assign(index, assignment, batch);
                 return Ok(encode(&Response::Done));
@@ -685,8 +664,4 @@ fn index_expiry(key: &[u8], record: &Record, batch: &mut ApplyBatch<'_>) {
     if record.expiry != 0 {
         batch.put(batch.key([&index_key(record.expiry, key)]), index_value(record));
     }
-}
-
-fn holds_all(assignment: &Assignment, ops: &[Write]) -> bool {
-    ops.iter().all(|op| assignment.serves(placement::hash(&op.key)))
 }

@@ -27,7 +27,7 @@ pub mod txn;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
-use rushkv_base::version::{FIRST_VERSION, VERSION_3};
+use rushkv_base::version::{FIRST_VERSION, VERSION_3, VERSION_6};
 
 pub use assignment::{Assignment, Assignments, Lift};
 pub use codec::{decode_command, decode_response, encode_command};
@@ -36,12 +36,14 @@ pub use import::{Import, Imported};
 pub use machine::Machine;
 pub use published::Totals;
 pub use quota::{Count, FullQuotas, PrefixUsage};
-#[cfg(test)]
-pub use read::{assignment, get};
+#[cfg(any(test, feature = "testing"))]
+pub use read::all_records;
 pub use read::{
-    get_current, get_in, hash_at, is_cached, is_splitting, page, scan, state, stored_in, time_in,
+    Entry, entries, get_current, get_in, hash_at, is_cached, is_splitting, page, state, stored_in, time_in,
     value_bytes, verify,
 };
+#[cfg(test)]
+pub use read::{assignment, get};
 pub use removal_schedule::RemovalSchedule;
 pub use rushkv_raft::StateError;
 pub use totals::{LARGE_VALUE_BYTES, Summary};
@@ -81,6 +83,21 @@ pub enum Command {
     Forget(Vec<txn::AttemptId>),
     /// Precedes the first write that a process logs in the partition.
     Lift(Lift),
+    /// One step of the deletion of a range.
+    Delete(Deletion),
+}
+
+/// The keys that the leader has found in a range.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Deletion {
+    /// A record with a higher `mod_revision` was written after the deletion had begun, and is kept.
+    pub revision: u64,
+    pub keys: Vec<Bytes>,
+}
+
+impl Deletion {
+    /// What a replica compares a repeated step with. The keys are no part of it, because a second attempt finds other ones.
+    pub const REQUEST: &[u8] = b"delete";
 }
 
 /// What the leader has decided on the basis of any records. Replicas store it without a check.
@@ -117,6 +134,7 @@ impl Command {
             | Command::Forget(_)
             | Command::Decided(_) => FIRST_VERSION,
             Command::Lift(_) => VERSION_3,
+            Command::Delete(_) => VERSION_6,
         }
     }
 
@@ -129,7 +147,8 @@ impl Command {
             | Command::Import(_)
             | Command::Prepared(_)
             | Command::Finished(_)
-            | Command::Forget(_) => true,
+            | Command::Forget(_)
+            | Command::Delete(_) => true,
             Command::Seal
             | Command::Unseal
             | Command::ComputeHash
@@ -154,7 +173,8 @@ impl Command {
             | Command::Assign(_)
             | Command::Import(_)
             | Command::RaiseRevisions(_)
-            | Command::Lift(_) => false,
+            | Command::Lift(_)
+            | Command::Delete(_) => false,
         }
     }
 }
@@ -209,4 +229,6 @@ pub enum Response {
     Decided(Bytes),
     /// The result of a procedure is not at its index, so it had no effect.
     Misplaced,
+    /// Response to [`Command::Delete`]: the number of keys that it has deleted.
+    Deleted(u64),
 }

@@ -2,11 +2,11 @@
 
 use std::ops::Bound;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use rushkv_base::codec::Malformed;
 use rushkv_protocol::proto::v1::PartitionState;
 use rushkv_raft::{Keyspace, KeyspaceView, StateError};
-use rushkv_storage::{self as storage, KeyRange, Order, Pair};
+use rushkv_storage::{self as storage, KeyRange, Order};
 
 use super::Command;
 #[cfg(test)]
@@ -18,7 +18,7 @@ use super::expiry::Time;
 use super::machine::{ASSIGNMENTS, HALTS, HASHES, RECORD, SEALS, TIME, TOTALS};
 use super::seals::Seals;
 use super::totals::{Summary, count};
-use super::txn::{Frozen, Locks, entries};
+use super::txn::{self, Frozen, Locks};
 use super::{Imported, Keys, Record};
 
 pub(super) fn record_key(key: &[u8]) -> Bytes {
@@ -107,7 +107,7 @@ pub fn verify(view: &KeyspaceView, pace: impl FnMut(usize) -> bool) -> Result<Op
     let stored = decode_value(view.get(TOTALS)?, Summary::decode)?;
     check_assigned(&assignments, stored.is_none())?;
     let (stored, bookkeeping) = stored.unwrap_or_default();
-    bookkeeping.check_txn_hash(entries::read_all(view, drop)?)?;
+    bookkeeping.check_txn_hash(txn::entries::read_all(view, drop)?)?;
     let stored = Summary { expiring, ..stored };
     if counted.summary != stored {
         return Err(stored.mismatch(&counted.summary).into());
@@ -149,6 +149,7 @@ pub fn get(keyspace: &Keyspace, key: &[u8]) -> Result<Option<Record>, StateError
 pub(super) fn replaced_records(command: &[u8]) -> Vec<Bytes> {
     match decode_command(command) {
         Ok(Command::Writes(ops)) => ops.iter().map(|op| record_key(&op.key)).collect(),
+        Ok(Command::Delete(deletion)) => deletion.keys.iter().map(|key| record_key(key)).collect(),
         // The leader has just read the records of a transaction, and an error is left to the apply.
         _ => Vec::new(),
     }
@@ -178,36 +179,44 @@ pub(super) fn decode_now(time: Option<Bytes>) -> Result<u64, StateError> {
     Ok(decode_value(time, Time::decode)?.unwrap_or_default().now)
 }
 
-/// Iterates over the records in `range`. The tags of `frozen` are locked in the view.
-pub fn scan(
-    view: &KeyspaceView,
-    range: KeyRange,
+/// A key that a scan has to step over, with its record if the scan may show that.
+pub type Entry = (Bytes, Option<Record>);
+
+/// Iterates over the records in a range, and over its deleted and expired keys. So each step takes a bounded time. The tags of
+/// `frozen` are locked in the view.
+pub fn entries<'a>(
+    view: &'a KeyspaceView,
+    keys: &Keys,
     order: Order,
     frozen: Frozen,
-) -> impl Iterator<Item = Result<(Bytes, Record), StateError>> + '_ {
-    let all = storage::prefix_range(&[RECORD]);
-    let bound = |bound: Bound<Bytes>, open: Bound<Bytes>| match bound {
-        Bound::Included(key) => Bound::Included(record_key(&key)),
-        Bound::Excluded(key) => Bound::Excluded(record_key(&key)),
-        Bound::Unbounded => open,
-    };
-    let range = (bound(range.0, all.0), bound(range.1, all.1));
+) -> impl Iterator<Item = Result<Entry, StateError>> + use<'a> {
     // The partition time. It is read only if a record has an expiry.
     let mut time = None;
-    let mut read = move |pair: storage::Result<Pair>| -> Result<Option<(Bytes, Record)>, StateError> {
-        let (key, value) = pair?;
-        let key = key.slice(1..);
-        let mut record = live(&key, Some(value))?;
+    view.entries(record_range(keys), order).map(move |entry| {
+        let (key, mut record) = decode_entry(entry?)?;
         if record.as_ref().is_some_and(|record| record.expiry != 0) {
             let now = match time {
                 Some(now) => now,
-                None => *time.insert(decode_now(view.get(TIME)?)?),
+                None => *time.insert(time_in(view)?),
             };
             record = record.and_then(|record| record.at(frozen.time_of(&key, now)));
         }
-        Ok(record.map(|record| (key, record)))
-    };
-    view.scan(range, order).filter_map(move |pair| read(pair).transpose())
+        Ok((key, record))
+    })
+}
+
+/// Decodes what the engine has for a key. The record may have expired.
+pub(super) fn decode_entry((mut key, stored): storage::Entry) -> Result<Entry, StateError> {
+    key.advance(1);
+    let record = live(&key, stored)?;
+    Ok((key, record))
+}
+
+/// Returns all records that a scan would show.
+#[cfg(any(test, feature = "testing"))]
+pub fn all_records(view: &KeyspaceView) -> Result<Vec<(Bytes, Record)>, StateError> {
+    let all = entries(view, &Keys::default(), Order::Ascending, Frozen::default());
+    all.filter_map(|entry| entry.map(|(key, record)| Some((key, record?))).transpose()).collect()
 }
 
 /// Returns where the records of `keys` are in a keyspace.

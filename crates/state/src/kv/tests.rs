@@ -171,8 +171,7 @@ fn tombstones_are_invisible_and_deleted_after_a_checkpoint() {
     run(&mut bench, &mut machine, 4, &[put("b", "4", Precondition::None)]);
     assert_eq!(keys(&bench), 3);
     let view = bench.keyspace().view().unwrap();
-    let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
-    assert_eq!(scan(&view, all, Order::Descending, Default::default()).count(), 1);
+    assert_eq!(all_records(&view).unwrap().len(), 1);
 }
 
 fn any_op() -> impl Strategy<Value = Write> {
@@ -331,7 +330,7 @@ async fn an_unknown_command_stops_the_node_without_a_quarantine() {
     let replica = StoredReplica::new(&BTreeMap::new());
     let group = replica.open(Machine::new(true)).await.unwrap();
     group.initialize(&[group.key().replica]).await.unwrap();
-    group.elect_if_alone().await;
+    group.elect_if_due().await;
     let deadline = Instant::now() + Duration::from_secs(30);
     while let Err(ProposeError::NotLeader { .. }) =
         group.propose(Bytes::from_static(&[0, 99]), deadline).await
@@ -362,6 +361,9 @@ fn any_command() -> impl Strategy<Value = Bytes> {
             let records = [(op.key, (version > 0).then_some(record))].into();
             encode_command(&Command::Import(Import { records, ..Import::default() }))
         }),
+        2 => (0..30u64).prop_map(|revision| {
+            encode_command(&Command::Delete(Deletion { revision, keys: vec!["a".into(), "b".into(), "c".into()] }))
+        }),
         2 => Just(Bytes::new()),
     ]
 }
@@ -369,8 +371,7 @@ fn any_command() -> impl Strategy<Value = Bytes> {
 /// Returns all records by key.
 fn records(bench: &Bench) -> BTreeMap<Bytes, Record> {
     let view = bench.keyspace().view().unwrap();
-    let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
-    scan(&view, all, Order::Ascending, Default::default()).map(Result::unwrap).collect()
+    all_records(&view).unwrap().into_iter().collect()
 }
 
 proptest! {

@@ -267,8 +267,11 @@ pub(super) fn read_batch(reader: &mut impl Read, items: &mut Vec<Item>) -> io::R
                 }
                 let key_len = u64::from(u16::from_le_bytes([head[10], head[11]]));
                 let value_len = u64::from(u32::from_le_bytes([head[16], head[17], head[18], head[19]]));
-                let mut item = [&[ITEM][..], &head].concat();
                 let item_len = key_len + value_len;
+                // The lengths may be corrupted, so a large item only grows as its bytes are found.
+                let mut item = Vec::with_capacity(ITEM_HEAD_BYTES + item_len.min(64 << 10) as usize);
+                item.push(ITEM);
+                item.extend(head);
                 if reader.by_ref().take(item_len).read_to_end(&mut item)? as u64 != item_len {
                     return Ok(Batch::Unreadable);
                 }

@@ -1,6 +1,8 @@
 //! Defines the command line of rushkv-cli. Batches and the prompt accept the same commands; see
 //! [`crate::cli::batch::line`].
 
+mod bulk;
+
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,6 +11,7 @@ use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 
 use crate::terminal;
 use crate::terminal::{Common, text};
+pub use bulk::{Batches, CopyPrefix, Count, Du, Export, Import, ImportFormat, Ls};
 use rushkv_client::{Etag, Precondition};
 use rushkv_protocol::{input, units};
 
@@ -21,7 +24,8 @@ pub const SYNONYMS: &terminal::Synonyms = &[
     ("setnx", "put --if-absent KEY VALUE"),
     ("expire", "touch KEY TIME"),
     ("keys", "scan --keys-only PREFIX, without *"),
-    ("ls", "scan PREFIX"),
+    ("dbsize", "count"),
+    ("cp", "copy FROM TO"),
     ("rm", "delete KEY"),
     ("incrby", "incr KEY N"),
     ("decr", "incr KEY -1"),
@@ -48,6 +52,9 @@ const EXAMPLES: &str = r#"Examples:
   rushkv-cli lock report -- ./write-report.sh
   rushkv-cli scan --prefix user: --limit 10 -o json
   rushkv-cli scan --prefix user: --keys-only --print0 | xargs -0 -n1 rushkv-cli get --
+  rushkv-cli ls app/
+  rushkv-cli du --depth 2
+  rushkv-cli copy app/prod/ app/test/
   rushkv-cli delete --prefix user:
   rushkv-cli export --prefix user: users.jsonl
   rushkv-cli import users.jsonl --resume
@@ -123,8 +130,9 @@ pub enum Command {
     Get(Get),
     /// Delete a key, or all keys with a prefix; exits with 3 if there is no such key
     ///
-    /// With --prefix, the keys are counted first. Keys that are written after the count are kept, and
-    /// the exit code is then 4. A touch does not count as a write.
+    /// With --prefix, the cluster deletes the keys in small steps. Keys that are written after the
+    /// command has begun are kept, and the exit code is then 4. A touch does not count as a write. If
+    /// the deletion is interrupted, the command prints how to resume it.
     #[command(visible_alias = "del")]
     Delete(Delete),
     /// Check whether a key exists: exits with 0 (yes), 3 (no) or another code (error)
@@ -175,6 +183,28 @@ pub enum Command {
     Lock(Lock),
     /// List keys and values in key order
     Scan(Scan),
+    /// Print the number of keys with a prefix, or in a range
+    ///
+    /// With -o json, also prints the size of these keys and their values.
+    Count(Count),
+    /// List one level of keys, like a directory
+    ///
+    /// All keys that have a further separator after PREFIX appear as one line, which ends with that separator. Pass such a
+    /// line to ls to see the next level.
+    Ls(Ls),
+    /// Show the number of keys and their size for each prefix
+    ///
+    /// Each line includes the longer prefixes that start with it, and the last line is the total. The size is that of the keys
+    /// and their values, as for quotas. It is not the space on disk.
+    Du(Du),
+    /// Copy all keys with one prefix to another prefix
+    ///
+    /// Copies the keys as they were at one instant, with their times to live. They pass through a temporary file in $TMPDIR.
+    /// The copies appear batch by batch.
+    #[command(
+        after_help = "Example:\n  rushkv-cli copy app/prod/ app/test/    # app/prod/color becomes app/test/color"
+    )]
+    Copy(CopyPrefix),
     /// List the nodes of the cluster
     Cluster,
     /// Show the cluster's number of keys, disk usage and problems
@@ -226,8 +256,8 @@ impl Command {
         match self {
             Put(_) | Get(_) | Exists(_) | Touch(_) | Ttl(_) | Incr(_) | Persist(_) => true,
             Delete(delete) => delete.prefix.is_none(),
-            Txn(_) | Snapshot(_) | Watch(_) | Lock(_) | Scan(_) | Cluster | Stats | Bench(_) | Import(_)
-            | Export(_) | Credentials(_) => false,
+            Txn(_) | Snapshot(_) | Watch(_) | Lock(_) | Scan(_) | Count(_) | Ls(_) | Du(_) | Copy(_)
+            | Cluster | Stats | Bench(_) | Import(_) | Export(_) | Credentials(_) => false,
         }
     }
 
@@ -236,10 +266,10 @@ impl Command {
         use Command::*;
         match self {
             Put(_) | Delete(_) | Touch(_) | Incr(_) | Persist(_) | Txn(_) | Lock(_) | Bench(_)
-            | Import(_) => true,
+            | Import(_) | Copy(_) => true,
             Get(get) => get.touch.is_some(),
-            Exists(_) | Ttl(_) | Snapshot(_) | Watch(_) | Scan(_) | Cluster | Stats | Export(_)
-            | Credentials(_) => false,
+            Exists(_) | Ttl(_) | Snapshot(_) | Watch(_) | Scan(_) | Count(_) | Ls(_) | Du(_) | Cluster
+            | Stats | Export(_) | Credentials(_) => false,
         }
     }
 
@@ -333,6 +363,9 @@ pub struct Delete {
     /// Delete a prefix without confirmation; required in batches and without a terminal
     #[arg(long)]
     pub yes: bool,
+    /// Continue the interrupted deletion of this prefix that has printed TOKEN; needs no confirmation
+    #[arg(long, value_name = "TOKEN", conflicts_with = "key", value_parser = super::commands::prefix_deletion::parse_token)]
+    pub resume: Option<bytes::Bytes>,
 }
 
 #[derive(Debug, Clone, PartialEq, ClapArgs)]
@@ -570,71 +603,6 @@ fn value_size(text: &str) -> Result<u64, String> {
         return Err(format!("value size is {bytes} bytes; the limit is {limit}"));
     }
     Ok(bytes)
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum ImportFormat {
-    /// JSON lines, as export writes them
-    Jsonl,
-    /// The output of `etcdctl get -w json`; it is converted in a temporary file first
-    Etcd,
-}
-
-#[derive(Debug, Clone, PartialEq, ClapArgs)]
-pub struct Import {
-    /// The file or pipe to read; `-` is stdin
-    pub file: PathBuf,
-    /// The format of the file
-    #[arg(long, value_enum, ignore_case = true, default_value_t = ImportFormat::Jsonl)]
-    pub format: ImportFormat,
-    /// With --format etcd, leave out the keys that have a lease or are too large, instead of failing
-    #[arg(long)]
-    pub skip_unsupported: bool,
-    /// With --format etcd, accept a file in which all values are empty, as after etcdctl get --keys-only
-    #[arg(long)]
-    pub allow_empty_values: bool,
-    /// Continue an interrupted import of the same file
-    #[arg(long)]
-    pub resume: bool,
-    /// Keep the times to live in the file, instead of subtracting the age of the export
-    #[arg(long)]
-    pub keep_ttl: bool,
-    /// Number of concurrent batches
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=64))]
-    pub in_flight: u8,
-    /// Number of keys per batch
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=4096))]
-    pub batch_keys: u16,
-    /// How long to retry a failing batch
-    #[arg(long, default_value = "60s", value_name = "TIME", value_parser = text::duration)]
-    pub retry_for: Duration,
-    /// Check the input and count its keys, but write nothing; needs no cluster
-    #[arg(long, conflicts_with = "resume")]
-    pub dry_run: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, ClapArgs)]
-pub struct Export {
-    /// The file to write; `-` is stdout
-    #[arg(value_parser = text::path())]
-    pub file: PathBuf,
-    /// Export only keys with this prefix
-    #[arg(long, value_name = "PREFIX")]
-    pub prefix: Option<OsString>,
-    /// Export the keys as they are at one instant, from a new snapshot; this is the default
-    #[arg(long)]
-    pub consistent: bool,
-    /// Use a plain scan, which survives the failure of a node
-    ///
-    /// The keys are then from different moments. One that is renamed meanwhile can be missing, or occur under both names.
-    #[arg(long, conflicts_with_all = ["consistent", "snapshot"])]
-    pub no_snapshot: bool,
-    /// Read from this snapshot, which the command snapshot has opened
-    #[arg(long, value_name = "ID", conflicts_with = "consistent")]
-    pub snapshot: Option<String>,
-    /// Replace the file if it exists
-    #[arg(long)]
-    pub force: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, ClapArgs)]

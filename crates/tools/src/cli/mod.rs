@@ -146,8 +146,8 @@ impl Session {
         let hint = if let Command::Put(put) = &command { hints::of_put(put, !self.is_batch) } else { None };
         let exit = match command {
             Command::Get(args) => commands::data::get(self, args).await?,
-            Command::Delete(Delete { prefix: Some(prefix), yes, .. }) => {
-                commands::prefix_deletion::run(self, bytes(prefix), yes).await?
+            Command::Delete(Delete { prefix: Some(prefix), yes, resume, .. }) => {
+                commands::prefix_deletion::run(self, bytes(prefix), yes, resume).await?
             }
             Command::Put(_)
             | Command::Delete(_)
@@ -161,6 +161,10 @@ impl Session {
             Command::Ttl(args) => commands::data::ttl(self, args).await?,
             Command::Lock(args) => commands::lock::run(self, args).await?,
             Command::Scan(args) => commands::data::scan(self, args).await?,
+            Command::Count(args) => commands::overview::count(self, args).await?,
+            Command::Ls(args) => commands::overview::ls(self, args).await?,
+            Command::Du(args) => commands::overview::du(self, args).await?,
+            Command::Copy(args) => commands::copy::run(self, args).await?,
             Command::Cluster => commands::info::cluster(self).await?,
             Command::Stats => commands::info::stats(self).await?,
             Command::Bench(args) => bench::run(self, args).await?,

@@ -268,34 +268,6 @@ async fn original_batch_mode_is_supported() {
 }
 
 #[tokio::test]
-async fn deleting_a_prefix_needs_confirmation() {
-    let fake = Fake::start().await;
-    ["a", "user:1", "user:2", "z"].iter().for_each(|key| fake.put(key, "v"));
-    for words in [&["delete", "--prefix", "user:"][..], &["-batch", "-commands=delete --prefix user:"]] {
-        let output = cli(&fake, words).await;
-        assert_eq!((output.exit, records(&fake).len()), (2, 4), "{output:?}");
-        assert!(output.err.contains("2 keys with prefix user:; confirm with --yes"), "{output:?}");
-    }
-    assert_eq!(
-        cli(&fake, &["delete", "--prefix", "", "--yes"]).await.exit,
-        2,
-        "the empty prefix may come from an unset variable"
-    );
-    let output = cli(&fake, &["delete", "--prefix", "user:", "--yes"]).await;
-    assert_eq!(
-        (output.text().as_str(), output.exit, records(&fake).len()),
-        ("2 keys deleted\n", 0, 2),
-        "{output:?}"
-    );
-    let output = cli(&fake, &["delete", "--prefix", "user:", "-o=json"]).await;
-    assert_eq!(
-        (output.text().as_str(), output.exit),
-        ("{\"complete\":true,\"deleted\":0}\n", 0),
-        "{output:?}"
-    );
-}
-
-#[tokio::test]
 async fn stop_on_error_stops_a_batch() {
     let fake = Fake::start().await;
     let line = "-commands=put a 1; get none; put b 1";

@@ -28,16 +28,15 @@ impl SameState {
 /// Hashes the records. Ignores tombstones, because replicas may drop them at different times.
 fn set_hash(group: GroupId, keyspace: &Keyspace) -> u64 {
     let view = keyspace.view().unwrap();
-    let all = || (Bound::Unbounded, Bound::Unbounded);
     if group == GroupId::META {
-        let records = view.scan(all(), Order::Ascending).map(|pair| pair.unwrap());
+        let records =
+            view.scan((Bound::Unbounded, Bound::Unbounded), Order::Ascending).map(|pair| pair.unwrap());
         return records.fold(0, |sum, (key, value)| sum ^ hash_of(&key) ^ hash_of(&value).rotate_left(1));
     }
     // Scans hide expired records, but replicas must remove these at the same index, too.
     let totals = kv::verify(&view, |_| true).unwrap().expect("nothing stops the verification");
-    let records = kv::scan(&view, all(), Order::Ascending, Default::default());
-    records.fold(hash_of(&totals.hash.to_le_bytes()), |sum, pair| {
-        let (key, record) = pair.unwrap();
+    let records = kv::all_records(&view).unwrap().into_iter();
+    records.fold(hash_of(&totals.hash.to_le_bytes()), |sum, (key, record)| {
         let numbers = [
             record.version,
             record.create_revision,

@@ -2,6 +2,7 @@
 //! during all of them.
 
 pub mod backup;
+pub mod deletions;
 pub mod drain;
 pub mod expiry;
 pub mod forgetting;

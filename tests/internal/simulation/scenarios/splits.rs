@@ -34,6 +34,12 @@ async fn until(holds: &dyn Fn(&crate::meta::State) -> bool) {
 
 /// Splits two partitions into eight, during faults, joins and leaves, under locks and expiry or transactions and watches.
 pub async fn during_faults(seed: u64) -> Summary {
+    split_later(seed);
+    if seed % 4 < 2 { Box::pin(run_scenario(seed)).await } else { Box::pin(watch::during_faults(seed)).await }
+}
+
+/// Makes the partitions split twice while a scenario runs.
+pub fn split_later(seed: u64) {
     sim().partitions.set(8);
     sim().spawn_outside(async move {
         let rng = Rng::new(seed, "splits");
@@ -42,7 +48,6 @@ pub async fn during_faults(seed: u64) -> Summary {
             settings::set(&rng, Setting::Partitions, partitions).await;
         }
     });
-    if seed % 4 < 2 { Box::pin(run_scenario(seed)).await } else { Box::pin(watch::during_faults(seed)).await }
 }
 
 /// All nodes lose power in the middle of the copy and during the switch, so that the feed has gaps. Keys are deleted in one

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::{HEALING, JOIN_AND_LEAVE, TRANSACTIONS, WATCH, message_of, run_seeds, run_selected_seeds};
 use crate::runtime::InjectedBug;
 use crate::simulation::scenarios::{
-    backup, drain, expiry, forgetting, healing, healing_limits, healing_rules, moves, repetition, routing,
-    settings, snapshot_steps, snapshots, splits, transaction_steps, transactions, watch, zones,
+    backup, deletions, drain, expiry, forgetting, healing, healing_limits, healing_rules, moves, repetition,
+    routing, settings, snapshot_steps, snapshots, splits, transaction_steps, transactions, watch, zones,
 };
 use crate::simulation::{run, simulate};
 
@@ -341,6 +341,14 @@ fn detects_wrong_restores() {
     assert_detected_in(backup::restore, InjectedBug::ImportOrderNotChecked, &["an old import"]);
     assert_detected_in(backup::restore, InjectedBug::ClockRunsWhileClosed, &["expired early"]);
     assert_detected_in(backup::restore, InjectedBug::BaseNotRaised, &["gone back"]);
+}
+
+#[test]
+fn deletions_keep_exactly_the_newer_keys() {
+    for seed in 1..=super::number("RUSHKV_SIM_SEEDS").unwrap_or(2) {
+        simulate(seed, None, false, deletions::during_splits_and_moves(seed));
+        simulate(seed, None, false, deletions::during_a_backup(seed));
+    }
 }
 
 #[test]

@@ -156,8 +156,9 @@ impl Client {
             let Some(Ok(page)) = page.await else { return };
             assert!(page.records.len() <= limit, "the page is too long: {page:?}");
             sim().pages.set(sim().pages.get() + 1);
+            let is_last = page.end().is_none();
             let mut records = page.records.into_iter().peekable();
-            while !unread.is_empty() && (records.peek().is_some() || !page.more) {
+            while !unread.is_empty() && (records.peek().is_some() || is_last) {
                 let key = unread.remove(if reverse { unread.len() - 1 } else { 0 });
                 let found = records.next_if(|(found, _)| *found == name(key));
                 self.record_get(key, found.map(|(_, record)| record), invoked_ns);

@@ -1,5 +1,6 @@
 //! Transfers between accounts without a common tag, under a continuous backup, while nodes fail, partitions split and replicas
-//! move. Each transaction that reads all accounts, each snapshot and each restored point, must have the exact total.
+//! move. Each transaction that reads all accounts, each snapshot and each restored point, must have the exact total. Ranges are
+//! deleted meanwhile.
 //!
 //! `RUSHKV_TORTURE_MINUTES` (2) sets the duration for each engine, and `RUSHKV_TORTURE_POINTS` (3) the number of restores.
 
@@ -21,6 +22,7 @@ use tokio::time::sleep;
 use super::fault_scenarios::LostData;
 use super::faults::{Fault, Rng, inject, wait_for_recovery};
 use super::number;
+use super::sweeper::Sweeper;
 use super::testbed::{NODES, Testbed};
 use crate::backup_long::{client, ctl};
 
@@ -152,6 +154,7 @@ async fn torture(network: &Network, engine: &'static str, url: &str) -> Vec<Stri
     let tellers: Vec<_> =
         (0..TELLERS).map(|teller| tokio::spawn(transfer(user(), teller, stopping.clone()))).collect();
     let auditor = tokio::spawn(keep_auditing(user(), stopping));
+    let sweeper = Sweeper::start(user());
     let runner = Runner(ctl(&testbed.cluster, &["backup", "run", url, "--point-every", "2s"]));
 
     let (mut rng, started) = (Rng(seed), Instant::now());
@@ -179,6 +182,7 @@ async fn torture(network: &Network, engine: &'static str, url: &str) -> Vec<Stri
         }
     }
     stop.send_replace(true);
+    sweeper.stop().await;
 
     let audits = auditor.await.unwrap();
     let mut total = Transfers::default();

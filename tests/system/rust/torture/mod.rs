@@ -1,6 +1,6 @@
 //! Tests three nodes under load while random faults occur. The load is `rushkv-cli bench --check` with 16 clients on 10
 //! keys, which checks that the history of all calls is linearizable. Ten more clients contend for a lock, and check its
-//! fencing tokens. Others create keys that expire. Each fault occurs while writes are being committed. Afterwards,
+//! fencing tokens. Others create keys that expire, or delete ranges. Each fault occurs while writes are being committed. Afterwards,
 //! every node must serve every partition again within seconds. At the end, all replicas must be identical.
 //!
 //! By default, each engine runs with one seed and [`FAULTS`] faults. A failure reports its seed, which reproduces the
@@ -23,6 +23,7 @@ mod run_report;
 mod sessions;
 mod slow_calls;
 mod slow_link;
+mod sweeper;
 mod testbed;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -35,6 +36,7 @@ use rushkv_testkit::network::Network;
 use rushkv_testkit::process::Daemon;
 use sessions::{Seen, Sessions};
 use slow_link::{LinkQuality, SlowLinks};
+use sweeper::Sweeper;
 use testbed::{NODES, Testbed};
 
 /// Number of faults per seed.
@@ -64,6 +66,7 @@ async fn torture(
     let mut load = Load::start(&servers.join(","));
     let contenders = Contenders::start(&servers.join(","));
     let sessions = Sessions::start(&servers.join(","));
+    let sweeper = Sweeper::start(crate::backup_long::client(&testbed.cluster));
     let mut report = RunReport::new(engine, seed, links_are_poor);
     for fault in faults {
         tokio::time::sleep(rng.pause()).await;
@@ -81,6 +84,7 @@ async fn torture(
     assert!(holders > report.count(), "seed {seed}: the lock had only {holders} holders");
     let Seen { count: expired, late: late_keys } = sessions.stop().await;
     assert!(expired > report.count(), "seed {seed}: only {expired} keys have expired");
+    sweeper.stop().await;
     let code = load.stop().await;
     let response: serde_json::Value = serde_json::from_str(&load.out()).unwrap_or_default();
     let verdict = match code {

@@ -49,8 +49,7 @@ pub(super) fn is_indexed(bench: &Bench) -> bool {
 /// result.
 fn read(bench: &Bench) -> Option<(u64, u64)> {
     let view = bench.keyspace().view().unwrap();
-    let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
-    let scanned = scan(&view, all, Order::Ascending, Default::default()).map(|pair| pair.unwrap().1).next();
+    let scanned = all_records(&view).unwrap().into_iter().map(|(_, record)| record).next();
     let found = get(&bench.keyspace(), b"k").unwrap();
     assert_eq!((&found, &found), (&scanned, &get_in(&view, b"k", &Default::default()).unwrap()));
     found.map(|record| (record.version, record.expiry))
@@ -313,7 +312,7 @@ async fn start(replica: &StoredReplica) -> (Group, Arc<Totals>) {
     let totals = machine.totals();
     let group = replica.open(machine).await.unwrap();
     group.initialize(&[group.key().replica]).await.unwrap();
-    group.elect_if_alone().await;
+    group.elect_if_due().await;
     (group, totals)
 }
 

@@ -188,6 +188,7 @@ fn needs_of(command: &[u8]) -> Needs {
         Ok(Command::Writes(writes)) => {
             Needs::Write(footprint_of_writes(writes.into_iter().map(|write| write.key).collect()))
         }
+        Ok(Command::Delete(deletion)) => Needs::Write(footprint_of_writes(deletion.keys)),
         // The leader leaves locked tags out of its removals, so only a hold delays them.
         Ok(Command::RemoveExpired(expired)) => {
             let written = expired.into_iter().map(|expired| expired.key).collect();

@@ -323,6 +323,10 @@ Commands:
   watch [PREFIX]       print each change       (watch --help)
   lock NAME -- COMMAND run a command while holding a lock
   scan [PREFIX]        list keys and values    (--start, --end, --limit N, --keys-only, --reverse, --print0)
+  count [PREFIX]       print the number of keys
+  ls [PREFIX]          list one level of keys  (--separator TEXT)
+  du [PREFIX]          keys and bytes for each prefix (--depth N, --separator TEXT)
+  copy FROM TO         copy the keys with one prefix to another (--force)
   snapshot             keep keys as they are now, for get, scan and export with --snapshot ID
   cluster              list the nodes
   stats                show the number of keys, disk usage and problems

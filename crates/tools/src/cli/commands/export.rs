@@ -18,7 +18,7 @@ use crate::terminal::signals::Listener;
 use crate::terminal::text::unix_ms;
 use crate::terminal::{EXIT_PIPE, Fault, Format, Outcome};
 use rushkv_client::error::{Error, Reason, UNREACHED};
-use rushkv_client::{Client, Keys, Record, ScanOptions};
+use rushkv_client::{Client, Keys, Record, ScanOptions, Snapshot};
 use rushkv_protocol::rpc::HAS_HINT;
 
 /// Number of keys between two updates of the progress bar.
@@ -121,9 +121,13 @@ async fn copy(
     let keys = Keys { start: options.start.clone(), end: options.end.clone() };
     let snapshot = client.snapshot([keys]).await.map_err(suggest_plain_scan)?;
     let written = write_lines(snapshot.scan(options).map_err(suggest_plain_scan), bar, count, write).await;
-    // The result stands, and the snapshot also ends by itself.
-    let _ = timeout(CLOSE_TIMEOUT, snapshot.close()).await;
+    close(snapshot).await;
     written
+}
+
+/// Ignores a failure, because the result stands, and the snapshot also ends by itself.
+pub(super) async fn close(snapshot: Snapshot) {
+    let _ = timeout(CLOSE_TIMEOUT, snapshot.close()).await;
 }
 
 /// Names the flag in those errors that a plain scan may not have.
@@ -137,7 +141,7 @@ fn suggest_plain_scan(mut error: Error) -> Error {
     error.with(HAS_HINT, true)
 }
 
-async fn write_lines(
+pub(super) async fn write_lines(
     mut records: impl Stream<Item = Result<Record, Error>> + Unpin,
     bar: &ProgressBar,
     count: &mut u64,

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -24,7 +25,7 @@ use super::framing::{Checker, Export};
 use super::import_progress::{Position, ProgressFile, Tracker};
 use super::{etcd, jsonl};
 use crate::cli::Session;
-use crate::cli::args::{Import, ImportFormat};
+use crate::cli::args::{Batches, Import, ImportFormat};
 use crate::terminal::signals::Listener;
 use crate::terminal::text::{escape, rounded, unix_ms};
 use crate::terminal::{Fault, Format, Outcome};
@@ -68,8 +69,10 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
         let flag = if args.skip_unsupported { "--skip-unsupported" } else { "--allow-empty-values" };
         return Err(Fault::Usage(format!("{flag} needs --format etcd")));
     }
+    let into = args.into.clone().unwrap_or_default();
+    let lines_of = |file| Lines::new(file, &args.file, into.clone());
     if args.dry_run {
-        return dry_run(session, file, &args.file);
+        return dry_run(session, lines_of(file));
     }
     // Only a file with a name can have a progress file.
     let has_name = metadata.is_file() && !input::is_stdin(&args.file);
@@ -78,13 +81,13 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
         return Err(Fault::Usage("--resume can't be used with stdin or a pipe; import a file".into()));
     }
     let cluster_id = session.client.cluster_id().await?;
-    let progress_file = size.map(|_| ProgressFile::new(&args.file, cluster_id));
+    let progress_file = size.map(|_| ProgressFile::new(&args.file, cluster_id, &into));
     let saved = progress_file.as_ref().filter(|_| args.resume).map(ProgressFile::load).transpose()?;
     let start = saved.flatten().unwrap_or_default();
     // A pipe can be read only once.
     if metadata.is_file() {
         let offset = file.stream_position().map_err(opening)?;
-        check(session, file.try_clone().map_err(opening)?, &args.file, start)?;
+        check(session, lines_of(file.try_clone().map_err(opening)?), start)?;
         file.seek(SeekFrom::Start(offset)).map_err(opening)?;
     }
     match saved {
@@ -94,7 +97,7 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
     }
     let bar = session.printer.bar(size, "{bytes}/{total_bytes}", "{bytes}");
     let started = Instant::now();
-    let mut import = Tasks::start(&session.client, &args, file, start);
+    let mut import = Tasks::start(&session.client, lines_of(file), start, args.batches, args.keep_ttl);
     let result = import.finish(progress_file.as_ref(), &bar).await;
     bar.finish_and_clear();
 
@@ -154,6 +157,22 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
     result.map(|()| 0)
 }
 
+/// Writes an export that this program has just made. Returns the number of written keys, also after a failure.
+pub(super) async fn write_all(
+    session: &Session,
+    file: File,
+    name: &str,
+    batches: Batches,
+) -> (u64, Result<(), Fault>) {
+    let bar = session.printer.bar(file.metadata().ok().map(|metadata| metadata.len()), "{percent}%", "");
+    let lines = Lines::new(file, Path::new(name), Bytes::new());
+    let mut import = Tasks::start(&session.client, lines, Position::default(), batches, false);
+    let result = import.finish(None, &bar).await;
+    bar.finish_and_clear();
+    let written = import.tracker.lock().written();
+    (written, result)
+}
+
 /// Returns a temporary file with JSON lines. They are the same each time, so the progress in it can be resumed.
 fn convert_from_etcd(session: &mut Session, input: File, args: &Import) -> Result<File, Fault> {
     let (printer, name) = (&mut session.printer, args.file.display());
@@ -193,8 +212,8 @@ fn convert_from_etcd(session: &mut Session, input: File, args: &Import) -> Resul
     Ok(lines)
 }
 
-fn dry_run(session: &mut Session, input: File, name: &Path) -> Outcome {
-    let count = check(session, input, name, Position::default())?;
+fn dry_run(session: &mut Session, lines: Lines) -> Outcome {
+    let count = check(session, lines, Position::default())?;
     session.printer.message(&format!("{count} keys are valid; nothing was written"));
     if session.printer.format() == Format::Json {
         session.printer.json(&json!({ "key_count": count }))?;
@@ -203,9 +222,8 @@ fn dry_run(session: &mut Session, input: File, name: &Path) -> Outcome {
 }
 
 /// Reads the whole input as an import would, and returns the number of records. The lines up to `written` must be unchanged.
-fn check(session: &mut Session, input: File, name: &Path, written: Position) -> Result<u64, Fault> {
+fn check(session: &mut Session, mut lines: Lines, written: Position) -> Result<u64, Fault> {
     session.printer.progress("checking the input");
-    let mut lines = Lines::new(input, name);
     let mut is_unchanged = written == Position::default();
     let mut records = std::iter::from_fn(|| {
         let record = lines.next_record().transpose();
@@ -213,8 +231,10 @@ fn check(session: &mut Session, input: File, name: &Path, written: Position) -> 
         record
     });
     let counted = records.try_fold(0, |count: u64, record| record.map(|_| count + 1));
-    let changed =
-        format!("{}: the input has changed; import from the beginning, without --resume", name.display());
+    let changed = format!(
+        "{}: the input has changed; import from the beginning, without --resume",
+        lines.file.display()
+    );
     let counted = counted.and_then(|count| is_unchanged.then_some(count).ok_or(Fault::Usage(changed)));
     session.printer.progress("");
     counted.map_err(|fault| match fault {
@@ -229,6 +249,8 @@ struct Lines {
     /// The file or pipe behind `input`.
     source: Arc<File>,
     file: PathBuf,
+    /// Precedes each key.
+    into: Bytes,
     checker: Checker,
     /// The last line that was read, and the position after it.
     line: Vec<u8>,
@@ -236,12 +258,13 @@ struct Lines {
 }
 
 impl Lines {
-    fn new(input: File, file: &Path) -> Lines {
+    fn new(input: File, file: &Path, into: Bytes) -> Lines {
         let source = Arc::new(input);
         Lines {
             input: BufReader::with_capacity(256 * 1024, Box::new(input::decoded(source.clone()))),
             source,
             file: file.into(),
+            into,
             checker: Checker::default(),
             line: Vec::new(),
             end: Position::default(),
@@ -271,7 +294,10 @@ impl Lines {
                 return Err(self.invalid(&format!("the line is too long; the limit is {limit} bytes")));
             }
             if self.checker.accept(&self.line).map_err(|why| self.invalid(&why))? {
-                let (key, value, ttl) = jsonl::decode(&self.line).map_err(|why| self.invalid(&why))?;
+                let (mut key, value, ttl) = jsonl::decode(&self.line).map_err(|why| self.invalid(&why))?;
+                if !self.into.is_empty() {
+                    key = [&self.into[..], &key].concat().into();
+                }
                 let put =
                     Write::put_with(key.clone(), value.clone(), PutOptions { ttl, ..PutOptions::default() });
                 put.check().map_err(|error| self.invalid(&error.message))?;
@@ -304,8 +330,8 @@ struct Tasks {
 }
 
 impl Tasks {
-    fn start(client: &Client, args: &Import, input: File, start: Position) -> Tasks {
-        let count = usize::from(args.in_flight);
+    fn start(client: &Client, lines: Lines, start: Position, settings: Batches, keep_ttl: bool) -> Tasks {
+        let count = usize::from(settings.in_flight);
         let tracker = Arc::new(Mutex::new(Tracker::new(count, start)));
         let mut lanes = JoinSet::new();
         let mut senders = Vec::new();
@@ -315,19 +341,19 @@ impl Tasks {
             let lane = Lane {
                 number,
                 client: client.clone(),
-                retry_for: args.retry_for,
-                file: args.file.clone(),
+                retry_for: settings.retry_for,
+                file: lines.file.clone(),
                 tracker: tracker.clone(),
             };
             lanes.spawn(lane.run(batches));
         }
         let (done, reader) = oneshot::channel();
         let mut source = Reader {
-            lines: Lines::new(input, &args.file),
-            keep_ttl: args.keep_ttl,
+            lines,
+            keep_ttl,
             position: start,
             batches: (0..count).map(|_| None).collect(),
-            batch_keys: usize::from(args.batch_keys),
+            batch_keys: usize::from(settings.batch_keys),
             senders,
             tracker: tracker.clone(),
         };

@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::files;
 use crate::terminal::Fault;
+use crate::terminal::text::escape;
 
 /// Format version of the progress file.
 const FORMAT: u32 = 2;
@@ -93,6 +94,9 @@ impl Tracker {
 struct Progress {
     format: u32,
     cluster_id: String,
+    /// The prefix of `--into`, escaped.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    into: String,
     size: u64,
     /// Hash of the start of the input.
     head_xxh3: u64,
@@ -106,12 +110,13 @@ pub(super) struct ProgressFile {
     input: PathBuf,
     path: PathBuf,
     cluster_id: String,
+    into: String,
 }
 
 impl ProgressFile {
-    pub(in crate::cli) fn new(input: &Path, cluster_id: String) -> ProgressFile {
+    pub(in crate::cli) fn new(input: &Path, cluster_id: String, into: &[u8]) -> ProgressFile {
         let path = input.with_added_extension("progress");
-        ProgressFile { input: input.into(), path, cluster_id }
+        ProgressFile { input: input.into(), path, cluster_id, into: escape(into) }
     }
 
     pub(in crate::cli) fn path(&self) -> &Path {
@@ -123,7 +128,7 @@ impl ProgressFile {
         let size = file.metadata()?.len();
         let head_xxh3 = sample(&mut file, size.min(SAMPLE_BYTES))?;
         let cluster_id = self.cluster_id.clone();
-        Ok(Progress { format: FORMAT, cluster_id, size, head_xxh3, position })
+        Ok(Progress { format: FORMAT, cluster_id, into: self.into.clone(), size, head_xxh3, position })
     }
 
     /// Saves `position`. All lines before it must have been written.
@@ -158,6 +163,9 @@ impl ProgressFile {
         }
         if progress.cluster_id != self.cluster_id {
             return refuse("it belongs to an import into another cluster");
+        }
+        if progress.into != self.into {
+            return refuse("it belongs to an import with another --into");
         }
         let now = match self.progress_at(progress.position) {
             Ok(now) => now,
@@ -220,12 +228,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("data");
         std::fs::write(&file, b"0123456789".repeat(10)).unwrap();
-        let progress = ProgressFile::new(&file, "c1".into());
+        let progress = ProgressFile::new(&file, "c1".into(), b"");
         assert_eq!(progress.load().unwrap(), None);
         progress.save(at(3)).unwrap();
         assert_eq!(progress.load().unwrap(), Some(at(3)));
 
-        let other = ProgressFile::new(&file, "c2".into()).load().unwrap_err();
+        let other = ProgressFile::new(&file, "c2".into(), b"").load().unwrap_err();
         assert!(other.to_string().contains("another cluster"), "{other}");
         for content in [b"0123456789".repeat(11), b"9876543210".repeat(10), b"01".to_vec()] {
             std::fs::write(&file, content).unwrap();

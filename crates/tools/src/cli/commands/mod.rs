@@ -1,5 +1,6 @@
 //! Implements the commands of rushkv-cli, one per file, and their file formats.
 
+pub(super) mod copy;
 pub(super) mod credentials;
 pub(super) mod data;
 mod etcd;
@@ -11,6 +12,7 @@ pub(super) mod import_progress;
 pub(super) mod info;
 pub(super) mod jsonl;
 pub(super) mod lock;
+pub(super) mod overview;
 mod position_file;
 pub(super) mod prefix_deletion;
 mod process_tree;

@@ -1,64 +1,69 @@
-//! Implements `delete --prefix`, which counts the keys, asks for confirmation, and deletes the counted keys.
-//!
-//! Each key is deleted with the ETag from the count, so that a value that was written later is kept. The keys may not fit
-//! into memory, so they are stored in a temporary file.
+//! Implements `delete --prefix`. The deletion begins before the keys are counted and confirmed, so it takes no key that the
+//! count has not included.
 
-use std::io::{self, BufReader, BufWriter, Read, Seek as _};
-
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
+use indicatif::ProgressBar;
 use serde_json::json;
-use tempfile::SpooledTempFile;
 
+use super::overview::{count_with_progress, keys};
 use crate::cli::{Session, hints};
+use crate::terminal::signals::Listener;
 use crate::terminal::text::escape;
 use crate::terminal::{Fault, Format, Outcome};
 use rushkv_client::error::{Error, Reason};
-use rushkv_client::{Client, Etag, Precondition, Record, ScanOptions, Write};
+use rushkv_client::{Deletion, Keys};
 
-/// Number of keys per batch. Even with keys of maximum length, a batch fits into a message.
-const BATCH_KEYS: u64 = 500;
+pub(in crate::cli) fn parse_token(text: &str) -> Result<Bytes, &'static str> {
+    let token = URL_SAFE_NO_PAD.decode(text.trim()).ok().filter(|token| !token.is_empty());
+    token.map(Bytes::from).ok_or("pass the whole token that the interrupted deletion has printed")
+}
 
-/// The counted keys stay in memory up to this size.
-const MEMORY_BYTES_MAX: usize = 16 * 1024 * 1024;
-
-pub(in crate::cli) async fn run(session: &mut Session, prefix: Bytes, is_confirmed: bool) -> Outcome {
+pub(in crate::cli) async fn run(
+    session: &mut Session,
+    prefix: Bytes,
+    is_confirmed: bool,
+    token: Option<Bytes>,
+) -> Outcome {
     if prefix.is_empty() {
         return Err(Fault::Usage("the prefix is empty, which would delete all keys".into()));
     }
-    let options = ScanOptions { keys_only: true, ..ScanOptions::prefix(prefix.clone()) };
-    let mut count = Count::read(&session.client, options.clone()).await?;
-    if count.keys == 0 {
-        hints::after_no_match(Some(&prefix), &mut session.printer);
-    } else if !is_confirmed {
-        confirm(session, &format!("{} with prefix {}", keys(count.keys), escape(&prefix)))?;
-    }
-    let bar = session.printer.bar(Some(count.keys), "{pos}/{len} keys", "{pos} keys");
-    let mut deleted = 0;
-    let result = delete(&session.client, options, &mut count, |more| {
-        deleted += more;
-        bar.set_position(deleted);
-    })
-    .await;
-    bar.finish_and_clear();
-    match session.printer.format() {
-        Format::Json => {
-            session.printer.json(&json!({ "deleted": deleted, "complete": matches!(result, Ok(0)) }))?
+    let range = Keys::prefix(prefix.clone());
+    let needs_confirmation = !is_confirmed && token.is_none();
+    let mut deletion = match token {
+        Some(token) => session.client.resume_deletion(range.clone(), token),
+        None => session.client.begin_deletion(range.clone()).await?,
+    };
+    let mut total = None;
+    if needs_confirmation {
+        let count = *total.insert(count_with_progress(session, range.clone()).await?.keys);
+        if count > 0 {
+            confirm(session, &format!("{} with prefix {}", keys(count), escape(&prefix)))?;
         }
-        _ => session.printer.line(&format!("{} deleted", keys(deleted)))?,
     }
-    match result? {
-        0 => Ok(0),
+
+    let bar = session.printer.bar(total, "{pos}/{len} keys", "{pos} keys deleted");
+    let result = if total == Some(0) { Ok(()) } else { finish(&mut deletion, &bar).await };
+    bar.finish_and_clear();
+    let is_resumable =
+        matches!(&result, Err(Fault::Local(_) | Fault::Call(Error { reason: Reason::OutcomeUnknown, .. })));
+    let token = is_resumable.then(|| URL_SAFE_NO_PAD.encode(deletion.token()));
+    let kept = match result {
+        Ok(()) => count_with_progress(session, range).await.map(|count| count.keys),
+        Err(fault) => Err(fault),
+    };
+    report(session, deletion.deleted(), matches!(kept, Ok(0)), token)?;
+    match kept? {
+        0 if deletion.deleted() == 0 => hints::after_no_match(Some(&prefix), &mut session.printer),
+        0 => {}
         kept => {
             let message =
                 format!("{} not deleted because of concurrent writes; repeat the command", keys(kept));
-            Err(Error::new(Reason::PreconditionFailed, message).into())
+            return Err(Error::new(Reason::PreconditionFailed, message).into());
         }
     }
-}
-
-fn keys(count: u64) -> String {
-    format!("{count} {}", if count == 1 { "key" } else { "keys" })
+    Ok(0)
 }
 
 /// Asks for confirmation on a terminal. Batches and scripts need `--yes` instead.
@@ -71,106 +76,39 @@ fn confirm(session: &mut Session, what: &str) -> Result<(), Fault> {
     }
 }
 
-/// The counted keys with their ETags.
-struct Count {
-    keys: u64,
-    file: SpooledTempFile,
-}
-
-impl Count {
-    async fn read(client: &Client, options: ScanOptions) -> Result<Count, Fault> {
-        let mut count = Count { keys: 0, file: SpooledTempFile::new(MEMORY_BYTES_MAX) };
-        let mut writer = BufWriter::new(&mut count.file);
-        let mut records = client.scan(options);
-        while let Some(record) = records.try_next().await? {
-            count.keys += 1;
-            write_key(&mut writer, &record).map_err(file_fault)?;
+/// Makes all steps, unless a signal arrives.
+async fn finish(deletion: &mut Deletion, bar: &ProgressBar) -> Result<(), Fault> {
+    let mut interrupts = Listener::interrupts();
+    while !deletion.is_complete() {
+        tokio::select! {
+            step = deletion.step() => step?,
+            _ = interrupts.next() => return Err(Fault::Local("interrupted; the cluster stops deleting within a second".into())),
         }
-        writer.rewind().map_err(file_fault)?;
-        drop(writer);
-        Ok(count)
+        bar.set_position(deletion.deleted());
     }
+    Ok(())
 }
 
-fn write_key(file: &mut impl io::Write, record: &Record) -> io::Result<()> {
-    let numbers = [record.etag.to_bits(), record.key.len() as u64];
-    file.write_all(numbers.map(u64::to_le_bytes).as_flattened())?;
-    file.write_all(&record.key)
-}
-
-/// Reads what [`write_key`] has written.
-fn read_delete(file: &mut impl Read) -> io::Result<Write> {
-    let mut numbers = [[0; 8]; 2];
-    file.read_exact(numbers.as_flattened_mut())?;
-    let [etag, length] = numbers.map(u64::from_le_bytes);
-    let mut key = vec![0; length as usize];
-    file.read_exact(&mut key)?;
-    Ok(Write::delete(key).only_if(Precondition::Etag(Etag::from_bits(etag))))
-}
-
-fn file_fault(error: io::Error) -> Fault {
-    Fault::local("storing the keys in a temporary file (see $TMPDIR)", error)
-}
-
-/// Deletes the counted keys, and reports the number of deleted keys in each batch to `on_deleted`. Returns the number
-/// of keys that are left, because they were written after the count.
-async fn delete(
-    client: &Client,
-    options: ScanOptions,
-    count: &mut Count,
-    mut on_deleted: impl FnMut(u64),
-) -> Result<u64, Fault> {
-    let mut file = BufReader::new(&mut count.file);
-    for first in (0..count.keys).step_by(BATCH_KEYS as usize) {
-        let ops = (first..count.keys.min(first + BATCH_KEYS)).map(|_| read_delete(&mut file));
-        let outcomes = client.batch_write(&ops.collect::<io::Result<Vec<_>>>().map_err(file_fault)?).await?;
-        on_deleted(outcomes.iter().flatten().count() as u64);
-        if let Some(error) =
-            outcomes.into_iter().filter_map(Result::err).find(|it| it.reason != Reason::PreconditionFailed)
-        {
-            return Err(error.into());
+/// `token` continues a deletion that was interrupted. It may have deleted further keys.
+fn report(
+    session: &mut Session,
+    deleted: u64,
+    is_complete: bool,
+    token: Option<String>,
+) -> Result<(), Fault> {
+    let printer = &mut session.printer;
+    if printer.format() == Format::Json {
+        let mut object = json!({ "deleted": deleted, "complete": is_complete });
+        if let Some(token) = token {
+            object["resume"] = token.into();
         }
+        return printer.json(&object);
     }
-    Ok(client.scan(options).try_fold(0, async |kept, _| Ok(kept + 1)).await?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use rushkv_fake::Fake;
-
-    #[tokio::test]
-    async fn keys_written_after_the_count_are_kept() {
-        let fake = Fake::start().await;
-        (0..1200).for_each(|n| fake.put(&format!("p{n}"), "old"));
-        let client = Client::builder().endpoint(&fake.address).build().unwrap();
-        let options = ScanOptions::prefix("p");
-        let mut count = Count::read(&client, options.clone()).await.unwrap();
-        fake.put("p7", "changed");
-        fake.put("pnew", "created");
-        let mut deleted = 0;
-        client.touch("p8", std::time::Duration::from_secs(60)).await.unwrap();
-        client.delete("p9").await.unwrap();
-        fake.put("p9", "created again");
-        let kept = delete(&client, options, &mut count, |more| deleted += more).await.unwrap();
-        assert_eq!((count.keys, deleted, kept), (1200, 1198, 3));
-        let left: Vec<Bytes> = fake.state.records.lock().keys().cloned().collect();
-        assert_eq!(left, ["p7", "p9", "pnew"]);
-    }
-
-    #[tokio::test]
-    async fn keys_that_expire_meanwhile_are_not_reported_as_kept() {
-        let fake = Fake::start().await;
-        (0..1200).for_each(|n| fake.put(&format!("p{n}"), "old"));
-        let client = Client::builder().endpoint(&fake.address).build().unwrap();
-        let options = ScanOptions::prefix("p");
-        let mut count = Count::read(&client, options.clone()).await.unwrap();
-        let mut deleted = 0;
-        let kept = delete(&client, options, &mut count, |more| {
-            deleted += more;
-            fake.state.records.lock().remove(&b"p999"[..]);
-        });
-        assert_eq!(kept.await.unwrap(), 0);
-        assert_eq!(deleted, 1199);
-    }
+    let Some(token) = token else { return printer.line(&format!("{} deleted", keys(deleted))) };
+    printer.line(&format!("at least {} deleted", keys(deleted)))?;
+    printer.flush()?;
+    printer.message(&format!(
+        "to continue, and keep the keys that were written since the start, add --resume {token}"
+    ));
+    Ok(())
 }

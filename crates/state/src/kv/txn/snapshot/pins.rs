@@ -3,6 +3,7 @@
 //! A view of the engine would do that, too. But fjall keeps all later writes of the node in memory for it, and all replaced files on
 //! disk. A pin has only the first old record of each key in its scope that changes. A read opens a new view, and lays these over it.
 //!
+//! A key that is created later needs no old record, because its create revision tells it apart.
 //! The keys of the old records are in memory. Most records are in an [`Overflow`], so the size of values does not limit a snapshot.
 
 use std::collections::BTreeMap;
@@ -15,12 +16,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rushkv_base::fair_limit::{FairLimit, Holder, Reservation};
 use rushkv_raft::KeyspaceView;
-use rushkv_storage::{Order, Pair};
+use rushkv_storage::Order;
 
 use super::{Scope, Standing};
 use crate::kv::codec::encode_stored;
-use crate::kv::read::{live, record_range, stored_in};
-use crate::kv::{Keys, Record, StateError};
+use crate::kv::read::{decode_entry, live, record_range, stored_in};
+use crate::kv::{Entry, Keys, Record, StateError};
 use crate::placement;
 
 /// The memory that an old record needs besides its key: its share of the tree, whose nodes may be half empty.
@@ -73,7 +74,8 @@ impl Pins {
         let standing = Standing { writers: Vec::new(), ..standing };
         let mut old = OldRecords::default();
         let old = old.reserve(standing.frozen.bytes(), &room).map(|()| old);
-        let pin = Arc::new(Pin { scope, standing, room, old: Mutex::new(old) });
+        let revision = standing.assignments.revision(standing.index);
+        let pin = Arc::new(Pin { scope, standing, revision, room, old: Mutex::new(old) });
         let mut all = self.all.lock();
         all.retain(|pin| pin.strong_count() > 0);
         all.push(Arc::downgrade(&pin));
@@ -81,11 +83,11 @@ impl Pins {
         pin
     }
 
-    /// Call this with the stored record of a key, before the engine has its replacement.
-    pub(in crate::kv) fn keep(&self, key: &[u8], old: Option<&Record>) {
+    /// Call this with the stored record of a key and its replacement, before the engine has that.
+    pub(in crate::kv) fn keep(&self, key: &[u8], old: Option<&Record>, new: Option<&Record>) {
         if self.has_any.load(Ordering::Relaxed) {
             let mut all = self.all.lock();
-            all.retain(|pin| pin.upgrade().inspect(|pin| pin.keep(key, old)).is_some());
+            all.retain(|pin| pin.upgrade().inspect(|pin| pin.keep(key, old, new)).is_some());
             self.has_any.store(!all.is_empty(), Ordering::Relaxed);
         }
     }
@@ -102,6 +104,8 @@ impl Pins {
 pub struct Pin {
     scope: Scope,
     standing: Standing,
+    /// The revision of the last entry before the pin.
+    revision: u64,
     room: Room,
     old: Mutex<Result<OldRecords, Ending>>,
 }
@@ -109,7 +113,7 @@ pub struct Pin {
 /// An old record, encoded as in the engine, and so with a checksum.
 #[derive(Debug, Clone)]
 enum Old {
-    /// The key did not exist.
+    /// The key did not exist. An intent from before the pin has created it, with a revision from before the pin.
     Absent,
     InMemory(Arc<[u8]>),
     InOverflow {
@@ -143,6 +147,10 @@ impl Pin {
         self.standing.index
     }
 
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
     pub fn scope(&self) -> &Scope {
         &self.scope
     }
@@ -156,8 +164,13 @@ impl Pin {
         self.old.lock().as_ref().err().copied()
     }
 
-    fn keep(&self, key: &[u8], record: Option<&Record>) {
-        if !self.scope.contains(key) || !self.holds(key) {
+    fn is_created_later(&self, record: &Record) -> bool {
+        record.create_revision > self.revision
+    }
+
+    fn keep(&self, key: &[u8], record: Option<&Record>, new: Option<&Record>) {
+        let is_unseen = record.into_iter().chain(new).all(|record| self.is_created_later(record));
+        if is_unseen || !self.scope.contains(key) || !self.holds(key) {
             return;
         }
         let mut state = self.old.lock();
@@ -201,25 +214,24 @@ impl Pin {
         Ok(self.as_seen(key, stored))
     }
 
-    /// Iterates over the records in a range, which must not be empty.
-    pub fn scan<'a>(
+    /// Like [`entries`](crate::kv::entries). The range must not be empty.
+    pub fn entries<'a>(
         &'a self,
         view: &'a KeyspaceView,
         keys: &'a Keys,
         order: Order,
-    ) -> impl Iterator<Item = Result<(Bytes, Record), StateError>> + 'a {
-        let mut current = view.scan(record_range(keys), order).peekable();
+    ) -> impl Iterator<Item = Result<Entry, StateError>> + 'a {
+        let mut current = view.entries(record_range(keys), order).peekable();
         // An old record that is added from now on is equal to the one in the view, so it does not matter whether it is found.
         let mut old = self.next_old(keys, None, order);
         let merged = std::iter::from_fn(move || {
-            let comes_first = |pair: &rushkv_storage::Result<Pair>| match (pair, &old) {
+            let comes_first = |pair: &rushkv_storage::Result<rushkv_storage::Entry>| match (pair, &old) {
                 (Ok((key, _)), Some((old_key, _))) if order == Order::Ascending => key[1..] < old_key[..],
                 (Ok((key, _)), Some((old_key, _))) => key[1..] > old_key[..],
                 _ => true,
             };
             if let Some(pair) = current.next_if(comes_first) {
-                let decode = |(key, value): Pair| Ok((key.slice(1..), live(&key[1..], Some(value))?));
-                return Some(pair.map_err(StateError::from).and_then(decode));
+                return Some(pair.map_err(StateError::from).and_then(decode_entry));
             }
             let (key, kept) = old.take()?;
             let record = self.load(&key, kept);
@@ -227,9 +239,10 @@ impl Pin {
             old = self.next_old(keys, Some(&key), order);
             Some(Ok((key, record)))
         });
-        merged.filter_map(|stored| {
-            let seen = |(key, stored): (Bytes, _)| self.as_seen(&key, stored).map(|record| (key, record));
-            stored.map(seen).transpose()
+        merged.map(|entry| {
+            let (key, stored) = entry?;
+            let seen = self.as_seen(&key, stored);
+            Ok((key, seen))
         })
     }
 
@@ -255,6 +268,8 @@ impl Pin {
     /// Converts a stored record to what a read would have returned at the time of the pin.
     fn as_seen(&self, key: &[u8], stored: Option<Record>) -> Option<Record> {
         let Standing { time, frozen, .. } = &self.standing;
-        stored.filter(|_| self.holds(key))?.at(frozen.time_of(key, *time))
+        stored
+            .filter(|record| !self.is_created_later(record) && self.holds(key))?
+            .at(frozen.time_of(key, *time))
     }
 }
