@@ -77,6 +77,7 @@ def test_a_resumed_deletion_keeps_the_keys_that_are_written_after_its_beginning(
 def test_a_deletion_whose_response_is_lost_is_in_doubt_and_can_be_resumed(
     proxied: SecuredCluster, connect: Connect
 ) -> None:
+    assert proxied.proxy
     client = connect(proxied.url)
     put_all(client, (f"a/{number}" for number in range(20)))
     token = client.call("begin_deletion", **below("a"))

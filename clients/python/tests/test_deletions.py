@@ -59,6 +59,7 @@ def test_a_wrong_argument_is_named(
 
 def test_a_deletion_continues_after_a_failure_and_a_cancellation(proxied: SecuredCluster) -> None:
     async def delete() -> int:
+        assert proxied.proxy
         kv = rushkv.asyncio.connect(proxied.url, timeout=WAIT_MAX)
         await kv.batch(rushkv.Put(f"a/{number}", "") for number in range(20))
         deletion = await kv.begin_deletion("a/")
@@ -90,7 +91,7 @@ def test_a_deletion_continues_after_ctrl_c(
         print(deletion.finish())
     """
     process = script(code, proxied.url)
-    assert process.stdin and process.stdout
+    assert proxied.proxy and process.stdin and process.stdout
     assert process.stdout.readline() == "begun\n"
     with proxied.proxy.losing_responses():
         print(file=process.stdin, flush=True)
