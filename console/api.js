@@ -43,10 +43,11 @@ export const scan = (parameters) => call(`kv?${query({ timeout: "4s", ...paramet
  * @param {AbortSignal} signal
  */
 export async function* countSteps(prefix, separator, signal) {
-  const parameters = { prefix_base64: btoa(prefix), separator_base64: btoa(separator), timeout: "4s" };
+  const parameters = { prefix_base64: btoa(prefix), separator_base64: btoa(separator) };
   let token = "";
   do {
-    const step = await call(`count?${query({ ...parameters, page_token: token })}`, undefined, { signal });
+    // A token can be too long for a URL.
+    const step = await call("count?timeout=4s", { ...parameters, page_token: token }, { signal });
     yield step;
     token = step.page_token;
   } while (token);

@@ -226,6 +226,13 @@ pub struct Amount {
     pub bytes: u64,
 }
 
+impl Amount {
+    /// Returns whether the keys or the bytes have reached their limit.
+    pub fn reaches(self, limit: Amount) -> bool {
+        self.keys >= limit.keys || self.bytes >= limit.bytes
+    }
+}
+
 impl std::ops::AddAssign for Amount {
     /// Saturates, because an amount can come from a client's token.
     fn add_assign(&mut self, other: Amount) {
@@ -238,10 +245,12 @@ impl std::ops::AddAssign for Amount {
 #[derive(Debug, Clone, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Stride {
     pub amount: Amount,
-    /// With a [`Grouping`], the parts of the amount. A prefix can occur several times.
+    /// With a [`Grouping`], the parts of the amount.
     pub prefixes: Vec<(Bytes, Amount)>,
     /// The first key of the next step, unless this was the last one.
     pub next: Option<Bytes>,
+    /// Where the next step ends, if this one has also taken the last keys.
+    pub end: Option<Bytes>,
     /// Whether the step of a deletion is in the log, which uses up its request id.
     pub is_logged: bool,
 }

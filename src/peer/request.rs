@@ -185,7 +185,7 @@ requests! {
         not_awaited(FIRST_VERSION, GroupId::META)
     }
 
-    /// Counts the first keys of a stretch.
+    /// Counts the first and the last keys of a stretch.
     Count { stretch: Box<Stretch>, grouping: Option<Grouping> } -> Stride {
         Properties { records: Records::Page, ..read(VERSION_6, stretch.partition.group()) }
     }

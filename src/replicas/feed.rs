@@ -353,8 +353,9 @@ fn read_page(
 ) -> Result<Page, kv::StateError> {
     let now = kv::time_in(view)?;
     let mut records = Vec::new();
+    let has_all_hashes = *hashes == (0..=u64::MAX);
     let next_key = kv::page(view, keys, bytes_max, |key, record| {
-        if !hashes.contains(&placement::hash(&key)) {
+        if !has_all_hashes && !hashes.contains(&placement::hash(&key)) {
             return;
         }
         match detail {

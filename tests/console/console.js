@@ -127,10 +127,11 @@ async function countsStartOnRequestAndStopWithTheirPage() {
   await page.locator(".tree a[href*='key=du%2Fa%2F1']").waitFor();
   await button("Count keys").click();
   assert.equal(await amountOf("b:").textContent(), "2,000 keys, 2 KiB");
-  assert.match(counts.at(-1).url(), /page_token=next/);
+  const isSecondStep = (request) => isCount(request.url()) && request.postDataJSON().page_token === "next";
+  assert.ok(isSecondStep(counts.at(-1)));
   await button("Count keys").click();
   await see("The keys can't be counted: upgrade these nodes");
-  await Promise.all([page.waitForRequest(/page_token=next/), button("Count keys").click()]);
+  await Promise.all([page.waitForRequest(isSecondStep), button("Count keys").click()]);
   await see("Counting… 1,000 keys so far");
   // The limit is below the timeout of a call, which would end it, too.
   const isAborted = page.waitForEvent("requestfailed", { predicate: (request) => isCount(request.url()), timeout: 10_000 });

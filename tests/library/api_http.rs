@@ -166,6 +166,7 @@ async fn all_routes_work_as_described() {
         }
         let counted = api.call(200, "GET /v1/count?prefix=range/&separator=/", "").await.json();
         assert_eq!(counted["prefixes"][1], json!({"prefix": "range/a/", "key_count": 1, "data_bytes": 10}));
+        assert_eq!(api.post("count", json!({"prefix": "range/", "separator": "/"})).await, counted);
         let begun = api.call(202, "POST /v1/delete-range?prefix=range/", "").await.json();
         let mut next = json!({"prefix": "range/", "page_token": begun["page_token"]});
         let deleted = loop {

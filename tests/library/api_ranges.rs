@@ -24,6 +24,16 @@ async fn list(client: &Client) -> Vec<Bytes> {
     client.scan(ScanOptions::all()).map_ok(|record| record.key).try_collect().await.unwrap()
 }
 
+/// The prefixes fill a step after a few hundred keys, so its token has to keep both ends.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_count_in_many_steps_has_each_key_once() {
+    let (_dir, node, client) = start(Kind::Fjall).await;
+    put_all(&client, (0..3000).map(|number| format!("{number:0900}/k"))).await;
+    let counts = client.count_by_prefix("", "/", 1).await.unwrap();
+    assert!(counts.len() == 3000 && counts.values().all(|count| count.keys == 1));
+    node.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_count_has_the_keys_that_a_scan_shows() {
     let (_dir, node, client) = start(Kind::Fjall).await;

@@ -52,8 +52,11 @@ fn a_copy_overwrites_nothing_unless_it_is_forced() {
         "5 keys copied\n",
         "it does not copy its own copies"
     );
-    let (exit, _, err) = parts(cli(&node, &["copy", "app/", &"x".repeat(4090)]));
+    let (exit, _, err) = parts(cli(&node, &["copy", "app", &"x".repeat(4090)]));
     assert!(exit == 2 && err.contains("nothing was copied"), "{err}");
+    for (from, to) in [("app/", "x"), ("app", "x/"), ("app/", "x/*")] {
+        assert_eq!(parts(cli(&node, &["copy", from, to])).0, 2, "{from} {to}");
+    }
     assert_eq!(ok(cli(&node, &["count", "x"])), "0\n");
 }
 

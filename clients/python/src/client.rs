@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::call::Call;
 use crate::connections::Connections;
-use crate::deletion::{Deletion, with_upgrade_hint};
+use crate::deletion::Deletion;
 use crate::feed::Feed;
 use crate::leases::{Lock, Registration};
 use crate::live_map::LiveMap;
@@ -147,14 +147,12 @@ impl Client {
     }
 
     fn count(&self, range: Range) -> PyResult<Call> {
-        self.call(|client| async move {
-            client.count(keys(range)).await.map(values::count).map_err(with_upgrade_hint)
-        })
+        self.call(|client| async move { client.count(keys(range)).await.map(values::count) })
     }
 
     fn count_by_prefix(&self, prefix: Bytes, separator: Bytes, depth: u32) -> PyResult<Call> {
         self.call(|client| async move {
-            let counts = client.count_by_prefix(prefix, separator, depth).await.map_err(with_upgrade_hint)?;
+            let counts = client.count_by_prefix(prefix, separator, depth).await?;
             Ok(Vec::from_iter(counts.into_iter().map(|(prefix, count)| (prefix, values::count(count)))))
         })
     }
@@ -162,7 +160,7 @@ impl Client {
     /// Returns the deletion, and its first token.
     fn begin_deletion(&self, range: Range) -> PyResult<Call> {
         self.call(|client| async move {
-            let deletion = client.begin_deletion(keys(range)).await.map_err(with_upgrade_hint)?;
+            let deletion = client.begin_deletion(keys(range)).await?;
             let token = deletion.token().clone();
             Ok((Deletion::new(deletion, client.timeout()), token))
         })

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pyo3::prelude::*;
 use rushkv_client as kv;
-use rushkv_client::error::{Error, Reason};
+use rushkv_client::error::Error;
 use tokio::sync::Mutex;
 
 use crate::call::Call;
@@ -31,17 +31,9 @@ impl Deletion {
         let deletion = self.native.get()?.clone();
         let step = async move {
             let mut deletion = deletion.lock().await;
-            deletion.step().await.map_err(with_upgrade_hint)?;
+            deletion.step().await?;
             Ok::<(Bytes, u64), Error>((deletion.token().clone(), deletion.deleted()))
         };
         Ok(Call::new(step).within(self.timeout).writing(true))
     }
-}
-
-/// Older nodes can't count or delete a range, and their error only names the method.
-pub fn with_upgrade_hint(mut error: Error) -> Error {
-    if error.reason == Reason::Unimplemented {
-        error.message.push_str("; to count or delete a range, upgrade all nodes first");
-    }
-    error
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 use rushkv_protocol::backoff::jittered;
@@ -73,7 +74,8 @@ impl Client {
         let mut prefixes: BTreeMap<Bytes, Count> = BTreeMap::new();
         let count = async {
             loop {
-                let (response, _) = self.caller().call(Kind::Read, &request, self.deadline(), send).await?;
+                let called = self.caller().call(Kind::Read, &request, self.deadline(), send).await;
+                let (response, _) = called.map_err(with_upgrade_hint)?;
                 for v1::PrefixCount { prefix, key_count, data_bytes } in response.prefixes {
                     *prefixes.entry(prefix).or_default() += Count { keys: key_count, bytes: data_bytes };
                 }
@@ -134,12 +136,14 @@ pub struct Deletion {
     client: Client,
     request: v1::DeleteRangeRequest,
     deleted: u64,
+    /// The attempts since the last response, which may have deleted further keys.
+    unanswered: AtomicU32,
 }
 
 impl Deletion {
     fn new(client: &Client, Keys { start, end }: Keys, page_token: Bytes) -> Deletion {
         let request = v1::DeleteRangeRequest { start, end, page_token, ..Default::default() };
-        Deletion { client: client.clone(), request, deleted: 0 }
+        Deletion { client: client.clone(), request, deleted: 0, unanswered: AtomicU32::new(0) }
     }
 
     /// Returns what [`Client::resume_deletion`] needs. It is empty once the deletion is complete.
@@ -181,13 +185,12 @@ impl Deletion {
         let client = self.client.clone();
         let step = async {
             let (deadline, mut pauses) = (client.deadline(), backoff());
-            let mut is_in_doubt = false;
             loop {
                 let Err(error) = self.send(deadline).await else { return Ok(()) };
-                is_in_doubt |= error.reason == Reason::OutcomeUnknown || may_retry(Kind::Read, &error);
                 let pause = jittered(pauses.fail());
                 if error.reason != Reason::OutcomeUnknown || Instant::now() + pause >= deadline {
-                    return Err(if is_in_doubt || self.deleted > 0 { self.incomplete(error) } else { error });
+                    let has_effect = *self.unanswered.get_mut() > 0 || self.deleted > 0;
+                    return Err(if has_effect { self.incomplete(error) } else { error });
                 }
                 sleep(pause).await;
             }
@@ -197,8 +200,21 @@ impl Deletion {
 
     /// Each call is safe to repeat, like a read.
     async fn send(&mut self, deadline: Instant) -> Result<()> {
-        let send = |channel, request| async move { kv_client(channel).delete_range(request).await };
-        let (response, _) = self.client.caller().call(Kind::Read, &self.request, deadline, send).await?;
+        let send = |channel, request| {
+            self.unanswered.fetch_add(1, Ordering::Relaxed);
+            async move { kv_client(channel).delete_range(request).await }
+        };
+        let called = self.client.caller().call(Kind::Read, &self.request, deadline, send).await;
+        let unanswered = self.unanswered.get_mut();
+        // A node retries a step, too, so a temporary error only describes the last of its own attempts.
+        let is_refusal =
+            |error: &Error| error.reason != Reason::OutcomeUnknown && !may_retry(Kind::Read, error);
+        match &called {
+            Ok(_) => *unanswered = 0,
+            Err(error) if is_refusal(error) => *unanswered = unanswered.saturating_sub(1),
+            Err(_) => {}
+        }
+        let (response, _) = called.map_err(with_upgrade_hint)?;
         self.deleted = response.deleted;
         self.request.page_token = response.page_token;
         Ok(())
@@ -209,4 +225,12 @@ impl Deletion {
             format!("the deletion is incomplete after at least {} keys: {}", self.deleted, cause.message);
         Error::new(Reason::OutcomeUnknown, message).with("deleted", self.deleted)
     }
+}
+
+/// Older nodes can't count or delete a range, and their error only names the method.
+fn with_upgrade_hint(mut error: Error) -> Error {
+    if error.reason == Reason::Unimplemented {
+        error.message.push_str("; to count or delete a range, upgrade all nodes first");
+    }
+    error
 }

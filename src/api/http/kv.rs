@@ -27,7 +27,7 @@ use crate::proto::v1::write_outcome::Outcome;
 ///
 /// Clients and proxies rewrite paths that contain `..` or `//`, but leave parameters alone. So each operation on one key has
 /// a route that takes the key as a parameter, and a shorter one for keys that people type.
-pub const ROUTES: [(Verb, &str, &str); 19] = [
+pub const ROUTES: [(Verb, &str, &str); 20] = [
     (Verb::GET, "/v1/value", "Get"),
     (Verb::PUT, "/v1/value", "Put"),
     (Verb::DELETE, "/v1/value", "Delete"),
@@ -40,6 +40,7 @@ pub const ROUTES: [(Verb, &str, &str); 19] = [
     (Verb::POST, "/v1/touch/{*key}", "Touch"),
     (Verb::GET, "/v1/kv", "Scan"),
     (Verb::GET, "/v1/count", "Count"),
+    (Verb::POST, "/v1/count", "Count"),
     (Verb::POST, "/v1/delete-range", "DeleteRange"),
     (Verb::POST, "/v1/batch-get", "BatchGet"),
     (Verb::POST, "/v1/batch-write", "BatchWrite"),

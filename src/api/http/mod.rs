@@ -129,8 +129,14 @@ impl Routes {
 }
 
 fn no_route(request: &Request, port: &Port, status: StatusCode) -> Response {
+    let hint = match (request.method(), request.uri().path()) {
+        (&Verb::DELETE, "/v1/kv") | (_, "/v1/delete-range") => {
+            "to delete a prefix, use POST /v1/delete-range"
+        }
+        _ => "to read a key, use GET /v1/value?key=KEY, and to write it, PUT",
+    };
     let message = format!(
-        "there is no route {} {}; to read a key, use GET /v1/value?key=KEY, and to write it, PUT",
+        "there is no route {} {}; {hint}",
         excerpt(request.method().as_str()),
         excerpt(request.uri().path())
     );

@@ -1,5 +1,5 @@
 //! Counts and deletes the keys of a range. Both are a [`Walk`] through its partitions, in steps that each leader makes on its own
-//! (`replicas/serve/scan/strides.rs`). A call makes steps for a while, and returns the rest of the walk as a token. So no node
+//! (`replicas/serve/scan/`). A call makes steps for a while, and returns the rest of the walk as a token. So no node
 //! keeps anything between two calls, and any node can continue.
 //!
 //! A deletion begins with a *mark* in each partition: the revision after which records are kept. Revisions of a key only rise, also

@@ -1,7 +1,7 @@
 //! How far a count or a deletion has got. Clients hold this as a token, so nothing in it is trusted beyond the range that they may
 //! use anyway.
 //!
-//! A walk consists of *legs*, each a range of hashes with the next key in it. Legs name no partitions, so a split only divides one.
+//! A walk consists of *legs*, each a range of hashes with the keys that are left in it. Legs name no partitions, so a split only divides one.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 use crate::codec::{decode, encode, verified, with_checksum};
 use crate::error::{Result, invalid};
 use crate::kv::Keys;
-use crate::limits::{KEY_BYTES_MAX, PARTITIONS_MAX, bounded_list};
+use crate::limits::{PARTITIONS_MAX, bounded_list};
 use crate::placement::{self, RoutingTable};
 use crate::raft::RequestId;
 use crate::request::{Amount, Grouping, Stride};
@@ -54,13 +54,15 @@ pub(super) struct Leg {
     logged: u32,
     /// The key at which the next step starts, or empty for the start of the range.
     next: Bytes,
+    /// The key at which it ends, unless that is the end of the range.
+    end: Option<Bytes>,
 }
 
 impl Walk {
     pub fn new(cluster_id: &str, keys: &Keys, purpose: Purpose) -> Walk {
         let only_hash = keys.tag().map(|_| placement::hash(&keys.start));
         let (first_hash, last_hash) = only_hash.map_or((0, u64::MAX), |hash| (hash, hash));
-        let legs = vec![Leg { first_hash, last_hash, mark: 0, logged: 0, next: Bytes::new() }];
+        let legs = vec![Leg { first_hash, last_hash, mark: 0, logged: 0, next: Bytes::new(), end: None }];
         let scope = xxh3_64(&encode(&(cluster_id, keys, purpose)));
         Walk { keys: keys.clone(), progress: Progress { scope, nonce: 0, amount: Amount::default(), legs } }
     }
@@ -79,10 +81,12 @@ impl Walk {
         if progress.scope != self.progress.scope {
             return refuse("belongs to another range, call or cluster");
         }
-        let is_valid = |Leg { first_hash, last_hash, next, .. }: &Leg| {
-            first_hash <= last_hash
-                && next.len() <= KEY_BYTES_MAX
-                && (next.is_empty() || self.keys.contains(next))
+        let is_valid = |leg: &Leg| {
+            let rest = self.rest_of(leg);
+            leg.first_hash <= leg.last_hash
+                && rest.check().is_ok()
+                && (leg.next.is_empty() || self.keys.contains(&leg.next))
+                && leg.end.as_ref().is_none_or(|end| !end.is_empty() && self.keys.contains(end))
         };
         if !progress.legs.iter().all(is_valid)
             || !progress.legs.is_sorted_by(|a, b| a.last_hash < b.first_hash)
@@ -115,7 +119,8 @@ impl Walk {
     }
 
     pub fn rest_of(&self, leg: &Leg) -> Keys {
-        Keys { start: leg.next.clone().max(self.keys.start.clone()), end: self.keys.end.clone() }
+        let end = leg.end.as_ref().unwrap_or(&self.keys.end).clone();
+        Keys { start: leg.next.clone().max(self.keys.start.clone()), end }
     }
 
     /// Returns the id of the next step of a deletion. Each attempt at that step gets the same one, on any node.
@@ -154,6 +159,7 @@ impl Walk {
             let Some(stride) = strides.next() else { return true };
             *amount += stride.amount;
             leg.logged = leg.logged.wrapping_add(stride.is_logged.into());
+            leg.end = stride.end.clone().or(leg.end.take());
             stride.next.as_ref().inspect(|next| leg.next.clone_from(next)).is_some()
         });
     }

@@ -102,6 +102,8 @@ impl Schemas {
         let mut operation = json!({"operationId": name, "description": about});
         if is_in_path {
             operation["operationId"] = format!("{name}ByPath").into();
+        } else if is_post && name == "Count" {
+            operation["operationId"] = "CountWithBody".into();
         }
         let mut parameters = common_parameters();
         let raw = json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}});

@@ -353,7 +353,7 @@ pub struct Get {
 #[derive(Debug, Clone, PartialEq, ClapArgs)]
 pub struct Delete {
     /// The key
-    #[arg(required_unless_present = "prefix")]
+    #[arg(required_unless_present_any = ["prefix", "resume"])]
     pub key: Option<OsString>,
     #[command(flatten)]
     pub condition: OnlyIf,
@@ -363,8 +363,8 @@ pub struct Delete {
     /// Delete a prefix without confirmation; required in batches and without a terminal
     #[arg(long)]
     pub yes: bool,
-    /// Continue the interrupted deletion of this prefix that has printed TOKEN; needs no confirmation
-    #[arg(long, value_name = "TOKEN", conflicts_with = "key", value_parser = super::commands::prefix_deletion::parse_token)]
+    /// Continue an interrupted deletion of the prefix with the token that it printed; needs no confirmation
+    #[arg(long, value_name = "TOKEN", requires = "prefix", conflicts_with = "key", value_parser = super::commands::prefix_deletion::parse_token)]
     pub resume: Option<bytes::Bytes>,
 }
 

@@ -3,9 +3,10 @@
 //! The merge also counts the keys that it does not show: deleted, expired and moved ones, and those that are newer than a snapshot.
 //! No partition reads ahead over them, and a page ends among them if they are many. So the next page never repeats much work.
 
+mod count;
+mod deletion;
 mod heads;
 mod input;
-mod strides;
 
 use std::sync::Arc;
 

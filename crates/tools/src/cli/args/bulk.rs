@@ -87,7 +87,7 @@ pub struct Import {
     /// Keep the times to live in the file, instead of subtracting the age of the export
     #[arg(long)]
     pub keep_ttl: bool,
-    /// Put this prefix before each key
+    /// Put this prefix before each whole key; existing keys are overwritten
     #[arg(long, value_name = "PREFIX", value_parser = clap::builder::OsStringValueParser::new().try_map(prefix))]
     pub into: Option<bytes::Bytes>,
     #[command(flatten)]
@@ -101,6 +101,8 @@ pub struct Import {
 fn prefix(text: OsString) -> Result<bytes::Bytes, &'static str> {
     if text.is_empty() {
         Err("the prefix is empty; set one, or omit the flag")
+    } else if text.as_encoded_bytes().ends_with(b"*") {
+        Err("this is a prefix, not a pattern; end it before the *")
     } else {
         Ok(crate::cli::bytes(text))
     }
@@ -110,10 +112,10 @@ fn prefix(text: OsString) -> Result<bytes::Bytes, &'static str> {
 #[derive(Debug, Clone, Copy, PartialEq, ClapArgs)]
 pub struct Batches {
     /// Number of concurrent batches
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=64))]
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=64))]
     pub in_flight: u8,
     /// Number of keys per batch
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=4096))]
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub batch_keys: u16,
     /// How long to retry a failing batch
     #[arg(long, default_value = "60s", value_name = "TIME", value_parser = text::duration)]

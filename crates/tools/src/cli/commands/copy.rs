@@ -22,9 +22,7 @@ use rushkv_protocol::limits::check_key;
 
 pub(in crate::cli) async fn run(session: &mut Session, args: CopyPrefix) -> Outcome {
     let (from, to) = (bytes(args.from), bytes(args.to));
-    if from.is_empty() || to.is_empty() || from == to {
-        return Err(Fault::Usage("FROM and TO must be two different prefixes, and not empty".into()));
-    }
+    check_prefixes(&from, &to).map_err(Fault::Usage)?;
     if !args.force {
         check_unused(session, &to).await?;
     }
@@ -36,16 +34,38 @@ pub(in crate::cli) async fn run(session: &mut Session, args: CopyPrefix) -> Outc
     }
     session.printer.flush()?;
     if result.is_err() {
-        session.printer.message("the copy is incomplete; repeat the command with --force");
+        session
+            .printer
+            .message("the copy is incomplete; once the error below is resolved, repeat it with --force");
     } else if count == 0 {
         hints::after_no_match(Some(&from), &mut session.printer);
     }
     result.map(|()| 0)
 }
 
+/// Refuses what works with `cp`, but would give other names here.
+fn check_prefixes(from: &[u8], to: &[u8]) -> Result<(), String> {
+    let (shown_from, shown_to) = (escape(from), escape(to));
+    match (from.last(), to.last()) {
+        (None, _) | (_, None) => Err("FROM and TO must not be empty".into()),
+        _ if from == to => Err("FROM and TO must be different prefixes".into()),
+        (_, Some(b'*')) => Err(format!("{shown_to} is a prefix, not a pattern; end it before the *")),
+        (Some(b'/'), Some(last)) | (Some(last), Some(b'/')) if last.is_ascii_alphanumeric() => Err(format!(
+            "only one of the prefixes ends with /, so {shown_from}x would become {shown_to}x; end both with /, or neither"
+        )),
+        _ => Ok(()),
+    }
+}
+
 async fn check_unused(session: &Session, prefix: &Bytes) -> Result<(), Fault> {
     let options = ScanOptions { keys_only: true, ..ScanOptions::prefix(prefix.clone()) }.limit(1);
-    let Some(first) = session.client.scan(options).try_next().await? else { return Ok(()) };
+    let first = session.client.scan(options).try_next().await.map_err(|mut error| {
+        if error.reason == Reason::PermissionDenied {
+            error.message.push_str("; with --force, copy does not read the target");
+        }
+        error
+    });
+    let Some(first) = first? else { return Ok(()) };
     let message = format!(
         "there are keys with the prefix {}, such as {}; nothing was copied; add --force to overwrite those with the same names",
         escape(prefix),

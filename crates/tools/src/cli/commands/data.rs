@@ -203,8 +203,11 @@ fn escape_value(value: &[u8]) -> String {
 }
 
 pub(super) fn no_such_key(key: &[u8]) -> Fault {
-    let hint =
-        if key.ends_with(b"*") { "; a key is no pattern, so use scan or delete with --prefix" } else { "" };
+    let hint = match key.last() {
+        Some(b'*') => "; a key is no pattern, so use scan or delete with --prefix",
+        Some(b'/') => "; for all keys that start with it, use scan or delete with --prefix",
+        _ => "",
+    };
     Fault::not_found(format!("key not found: {}{hint}", escape(key)))
 }
 

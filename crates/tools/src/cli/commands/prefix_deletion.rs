@@ -14,6 +14,7 @@ use crate::terminal::text::escape;
 use crate::terminal::{Fault, Format, Outcome};
 use rushkv_client::error::{Error, Reason};
 use rushkv_client::{Deletion, Keys};
+use rushkv_protocol::rpc::HAS_HINT;
 
 pub(in crate::cli) fn parse_token(text: &str) -> Result<Bytes, &'static str> {
     let token = URL_SAFE_NO_PAD.decode(text.trim()).ok().filter(|token| !token.is_empty());
@@ -30,13 +31,13 @@ pub(in crate::cli) async fn run(
         return Err(Fault::Usage("the prefix is empty, which would delete all keys".into()));
     }
     let range = Keys::prefix(prefix.clone());
-    let needs_confirmation = !is_confirmed && token.is_none();
+    let is_resumed = token.is_some();
     let mut deletion = match token {
         Some(token) => session.client.resume_deletion(range.clone(), token),
         None => session.client.begin_deletion(range.clone()).await?,
     };
     let mut total = None;
-    if needs_confirmation {
+    if !is_confirmed && !is_resumed {
         let count = *total.insert(count_with_progress(session, range.clone()).await?.keys);
         if count > 0 {
             confirm(session, &format!("{} with prefix {}", keys(count), escape(&prefix)))?;
@@ -46,11 +47,21 @@ pub(in crate::cli) async fn run(
     let bar = session.printer.bar(total, "{pos}/{len} keys", "{pos} keys deleted");
     let result = if total == Some(0) { Ok(()) } else { finish(&mut deletion, &bar).await };
     bar.finish_and_clear();
+    if let (true, 0, Err(Fault::Call(Error { reason: Reason::InvalidArgument, .. }))) =
+        (is_resumed, deletion.deleted(), &result)
+    {
+        let prefix = escape(&prefix);
+        return Err(Fault::Usage(format!(
+            "the token of --resume is not from a deletion of the prefix {prefix} in this cluster; check both; no key was deleted"
+        )));
+    }
     let is_resumable =
         matches!(&result, Err(Fault::Local(_) | Fault::Call(Error { reason: Reason::OutcomeUnknown, .. })));
     let token = is_resumable.then(|| URL_SAFE_NO_PAD.encode(deletion.token()));
     let kept = match result {
         Ok(()) => count_with_progress(session, range).await.map(|count| count.keys),
+        // The usual hint is for single keys.
+        Err(Fault::Call(error)) if is_resumable => Err(error.with(HAS_HINT, true).into()),
         Err(fault) => Err(fault),
     };
     report(session, deletion.deleted(), matches!(kept, Ok(0)), token)?;
@@ -58,9 +69,11 @@ pub(in crate::cli) async fn run(
         0 if deletion.deleted() == 0 => hints::after_no_match(Some(&prefix), &mut session.printer),
         0 => {}
         kept => {
-            let message =
-                format!("{} not deleted because of concurrent writes; repeat the command", keys(kept));
-            return Err(Error::new(Reason::PreconditionFailed, message).into());
+            let message = format!(
+                "{} not deleted because of concurrent writes; to delete newer keys, too, run the command again without --resume",
+                keys(kept)
+            );
+            return Err(Error::new(Reason::PreconditionFailed, message).with("kept", kept).into());
         }
     }
     Ok(0)
@@ -105,7 +118,7 @@ fn report(
         return printer.json(&object);
     }
     let Some(token) = token else { return printer.line(&format!("{} deleted", keys(deleted))) };
-    printer.line(&format!("at least {} deleted", keys(deleted)))?;
+    printer.line(&format!("{} deleted, and possibly more", keys(deleted)))?;
     printer.flush()?;
     printer.message(&format!(
         "to continue, and keep the keys that were written since the start, add --resume {token}"

@@ -1,5 +1,4 @@
-//! The steps of a count and of the deletion of a range, each in one partition that this node leads. `router/ranges/` says
-//! which step is next.
+//! The steps of the deletion of a range, each in one partition that this node leads. `router/ranges/` says which step is next.
 
 use std::sync::Arc;
 
@@ -12,35 +11,22 @@ use crate::kv::{self, Command, Deletion, Keys, Record, Write};
 use crate::raft::{Needs, Recalled, Request, RequestId};
 use crate::replicas::serve::txn::demand;
 use crate::replicas::{Replica, Replicas, Source};
-use crate::request::{Amount, Attempt, Grouping, Stretch, Stride};
+use crate::request::{Amount, Attempt, Stretch, Stride};
 use crate::storage::Order;
 use crate::types::PartitionId;
 
-/// A step reads up to this many keys, including those that it passes over. That takes about 20 ms.
-const READ_KEYS_MAX: usize = 64 * 1024;
-const READ_BYTES_MAX: u64 = 32 * 1024 * 1024;
+/// A step reads up to this much, including the keys that it passes over. That takes about 20 ms.
+pub(super) const READ_MAX: Amount = Amount { keys: 64 * 1024, bytes: 32 * 1024 * 1024 };
 
 /// A step of a deletion removes up to this much. Other writes wait while each replica reads these records again.
-const DELETED_MAX: Amount = Amount { keys: 512, bytes: 4 * 1024 * 1024 };
+const DELETED_MAX: Amount = Amount { keys: 1024, bytes: 4 * 1024 * 1024 };
 
 /// The memory for the keys that a step deletes, or for the prefixes that it counts.
-const LIST_BYTES_MAX: usize = 128 * 1024;
+pub(super) const LIST_BYTES_MAX: usize = 128 * 1024;
 
 impl Replicas {
     pub(crate) async fn mark_local(&self, stretch: &Stretch, call: &Call) -> Result<u64> {
         Ok(self.input_of(stretch, call).await?.revision)
-    }
-
-    pub(crate) async fn count_local(
-        &self,
-        stretch: &Stretch,
-        grouping: Option<Grouping>,
-        call: &Call,
-    ) -> Result<Stride> {
-        let input = self.input_of(stretch, call).await?;
-        let keys = stretch.keys.clone();
-        let read = move |inputs: &[Input]| count(&inputs[0], &keys, grouping.as_ref());
-        self.read_on_thread(Arc::new([input]), read, call).await
     }
 
     /// Deletes the first keys of a stretch whose `mod_revision` is at most `mark`. If the log already has a step with this id,
@@ -104,68 +90,36 @@ impl Replicas {
         })
     }
 
-    async fn input_of(&self, stretch: &Stretch, call: &Call) -> Result<Input> {
+    pub(super) async fn input_of(&self, stretch: &Stretch, call: &Call) -> Result<Input> {
         self.current_input((stretch.partition, stretch.generation), &stretch.keys, Source::Leader, call).await
     }
 }
 
-/// Passes the first records of a range to `take`, until that has no room for further ones. Returns the next key.
-fn visit(
-    input: &Input,
-    keys: &Keys,
-    mut take: impl FnMut(&Bytes, &Record) -> bool,
-) -> Result<Option<Bytes>, Failure> {
-    let view = input.view()?;
-    let (mut read_bytes, mut has_room) = (0, true);
-    for (read_keys, entry) in input.entries(&view, keys, Order::Ascending)?.enumerate() {
-        let (key, record) = entry.map_err(|error| (input.partition, error))?;
-        if !has_room || read_keys >= READ_KEYS_MAX || read_bytes >= READ_BYTES_MAX {
-            return Ok(Some(Bytes::copy_from_slice(&key)));
-        }
-        if let Some(record) = &record {
-            read_bytes += amount_of(&key, record).bytes;
-            has_room = take(&key, record);
-        }
-    }
-    Ok(None)
-}
-
-fn amount_of(key: &[u8], record: &Record) -> Amount {
+pub(super) fn amount_of(key: &[u8], record: &Record) -> Amount {
     Amount { keys: 1, bytes: (key.len() + record.value.len()) as u64 }
-}
-
-fn count(input: &Input, keys: &Keys, grouping: Option<&Grouping>) -> Result<Stride, Failure> {
-    let mut counted = Stride::default();
-    let mut list_bytes = 0;
-    counted.next = visit(input, keys, |key, record| {
-        let amount = amount_of(key, record);
-        counted.amount += amount;
-        let Some(prefix) = grouping.map(|grouping| grouping.prefix_of(key)) else { return true };
-        match counted.prefixes.last_mut() {
-            Some((last, sum)) if last == prefix => *sum += amount,
-            _ => {
-                counted.prefixes.push((Bytes::copy_from_slice(prefix), amount));
-                list_bytes += prefix.len() + size_of::<(Bytes, Amount)>();
-            }
-        }
-        list_bytes < LIST_BYTES_MAX
-    })?;
-    Ok(counted)
 }
 
 /// Returns the keys for one step of a deletion, and their size.
 fn find_old(input: &Input, keys: &Keys, mark: u64) -> Result<(Vec<Bytes>, Stride), Failure> {
     let (mut old, mut found) = (Vec::new(), Stride::default());
-    let mut list_bytes = 0;
-    found.next = visit(input, keys, |key, record| {
-        if record.mod_revision <= mark {
+    let (mut list_bytes, mut read_bytes) = (0, 0);
+    let view = input.view()?;
+    for (read_keys, entry) in input.entries(&view, keys, Order::Ascending)?.enumerate() {
+        let (key, record) = entry.map_err(|error| (input.partition, error))?;
+        let is_full = found.amount.reaches(DELETED_MAX) || list_bytes >= LIST_BYTES_MAX;
+        if is_full || (Amount { keys: read_keys as u64, bytes: read_bytes }).reaches(READ_MAX) {
             // A slice would keep the block of the engine allocated.
-            old.push(Bytes::copy_from_slice(key));
-            found.amount += amount_of(key, record);
+            found.next = Some(Bytes::copy_from_slice(&key));
+            break;
+        }
+        let Some(record) = record else { continue };
+        let amount = amount_of(&key, &record);
+        read_bytes += amount.bytes;
+        if record.mod_revision <= mark {
+            old.push(Bytes::copy_from_slice(&key));
+            found.amount += amount;
             list_bytes += key.len();
         }
-        let Amount { keys, bytes } = found.amount;
-        keys < DELETED_MAX.keys && bytes < DELETED_MAX.bytes && list_bytes < LIST_BYTES_MAX
-    })?;
+    }
     Ok((old, found))
 }
