@@ -17,6 +17,9 @@ use crate::types::{TypeConfig, Vote};
 const CAMPAIGN_PAUSE: Duration = Duration::from_millis(25);
 const CAMPAIGN_ROUNDS: u32 = 80;
 
+/// Followers that have kept running refuse their restarted leader for this long, which is enough to elect one of them.
+const FOLLOWERS_FIRST: Duration = Duration::from_secs(2);
+
 impl Group {
     /// Asks for pre-votes until the group has a leader. Only one replica of a group should do so, or they would split the votes.
     pub fn campaign(&self) {
@@ -53,17 +56,24 @@ impl Group {
     }
 }
 
-/// Returns whether a pre-vote comes from the leader that the answering replica follows, with a log that is long enough. openraft
-/// would grant it a vote, but refuses the pre-vote to protect that very leader.
-pub(super) fn is_from_own_leader(
+/// Corrects openraft's answer to a pre-vote of the leader that this replica follows, which has probably restarted. `silence` is the
+/// time since its last append, if there was one since this replica has started.
+///
+/// If both have restarted, the leader may go on, although openraft would refuse it to protect that very leader. Otherwise, a follower
+/// should take over, because only followers still remember the request ids that clients are about to repeat.
+pub(super) fn grants_pre_vote(
     request: &VoteRequest<TypeConfig>,
     answer: &VoteResponse<TypeConfig>,
+    silence: Option<Duration>,
 ) -> bool {
     let (candidate, leader) = (request.vote.leader_id, answer.vote.leader_id);
-    answer.vote.committed
-        && candidate.voted_for == leader.voted_for
-        && candidate.term > leader.term
-        && request.last_log_id >= answer.last_log_id
+    let is_own_leader =
+        answer.vote.committed && candidate.voted_for == leader.voted_for && candidate.term > leader.term;
+    match silence {
+        _ if !is_own_leader => answer.vote_granted,
+        None => answer.vote_granted || request.last_log_id >= answer.last_log_id,
+        Some(silence) => answer.vote_granted && silence >= FOLLOWERS_FIRST,
+    }
 }
 
 /// Returns the configuration for openraft. It implements invariants 1, 7, 16 and 20.

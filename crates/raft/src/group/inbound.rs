@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::condition::{Log, Vote};
-use super::election::is_from_own_leader;
+use super::election::grants_pre_vote;
 use super::read_index;
 use super::read_index::Verdict;
 use crate::Group;
@@ -137,9 +137,10 @@ impl Group {
             }
             Request::PreVote(vote) => {
                 self.metrics.votes_received.inc();
+                let silence = self.last_contact.ago(route.from).filter(|_| !is_first_contact);
                 Ok(enqueue(reserve(&self.controls, 1)?, async move {
                     let mut answer = raft.pre_vote(vote.clone()).await.map_err(|error| error.to_string())?;
-                    answer.vote_granted |= is_from_own_leader(&vote, &answer);
+                    answer.vote_granted = grants_pre_vote(&vote, &answer, silence);
                     Ok(encode_vote_answer(&answer))
                 }))
             }

@@ -200,7 +200,7 @@ impl LastContact {
         self.0.lock().map(|(from, _)| from)
     }
 
-    fn ago(&self, leader: ReplicaId) -> Option<Duration> {
+    pub fn ago(&self, leader: ReplicaId) -> Option<Duration> {
         let last_contact = *self.0.lock();
         last_contact.filter(|(from, _)| *from == leader).map(|(_, at)| at.elapsed())
     }

@@ -314,3 +314,27 @@ async fn after_a_restart_of_all_replicas_the_former_leader_needs_no_timeout() {
     }
     assert_eq!(cluster.leader().await, leader);
 }
+
+/// It has forgotten the request ids, so writes whose responses were lost in its crash could not be repeated.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_restarts_alone_gets_no_head_start() {
+    let mut cluster = Cluster::new(Kind::Fjall, 3).await;
+    cluster.write("before ").await;
+    cluster.converge("before ").await;
+    let leader = cluster.leader().await;
+    let followers = Vec::from_iter((1..=3).filter(|id| *id != leader));
+    for &id in &followers {
+        cluster.group(id).raft.runtime_config().elect(false);
+    }
+    cluster.write("last ").await;
+    let (term, stopped_at) = (cluster.group(leader).status().term, tokio::time::Instant::now());
+    cluster.stop(leader).await;
+    cluster.start(leader).await;
+    cluster.group(leader).elect_if_due().await;
+    // Without a rival, it wins in the end.
+    while cluster.group(followers[0]).status().term == term {
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        assert!(stopped_at.elapsed().as_secs() < 60, "the group has no leader");
+    }
+    assert!(stopped_at.elapsed().as_millis() > 1200, "it has won after {:?}", stopped_at.elapsed());
+}
