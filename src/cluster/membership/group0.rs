@@ -76,6 +76,9 @@ impl Membership {
         }
         if let Some(me) = self.view.local_member() {
             me.meta.elect_if_due().await;
+            if me.state.borrow().version >= crate::version::VERSION_6 {
+                me.meta.campaign_if_former_leader();
+            }
         }
         Ok(())
     }

@@ -17,6 +17,7 @@ use crate::replicas::LocalReplica;
 use crate::router::txn::Resolver;
 use crate::supervisor::{Ending, Pulse};
 use crate::types::{LogKey, NodeId, PartitionId, ReplicaId};
+use crate::version::VERSION_6;
 use crate::view::Cluster;
 use crate::view::local_member::LocalMember;
 use crate::{crash_point, kv, meta, raft};
@@ -144,6 +145,9 @@ impl Reconciler {
             group.start_first_election(initial.first() == Some(&replica));
         } else {
             group.elect_if_due().await;
+            if state.version >= VERSION_6 {
+                group.campaign_if_former_leader();
+            }
         }
         self.supervisor.spawn(kv::expire(group.clone(), totals.clone(), self.removal_schedule.clone()));
         let replica = Arc::new(LocalReplica::new(group, totals, feed));

@@ -39,18 +39,24 @@ impl Group {
         });
     }
 
-    /// Starts an election without waiting for a timeout, if this replica is the only voter, or has led before its restart.
+    /// Starts an election without waiting for a timeout, if this replica is the only voter.
     pub async fn elect_if_due(&self) {
         if !self.may_lead() {
             return;
         }
         self.raft.runtime_config().elect(true);
         let status = self.status();
-        let has_led = |vote: Vote| vote.committed && vote.leader_id.voted_for == self.key.replica.0;
         if status.voters == [self.key.replica] && status.role != Role::Leader {
             // Ignore the error: it means that the group has stopped, and `Group::stopped` reports the reason.
             let _ = self.raft.trigger().elect(false).await;
-        } else if self.log_store.vote().is_some_and(has_led) {
+        }
+    }
+
+    /// Campaigns if this replica has led other voters before its restart. They must all decide with [`grants_pre_vote`], as they do
+    /// from cluster version 6.
+    pub fn campaign_if_former_leader(&self) {
+        let has_led = |vote: Vote| vote.committed && vote.leader_id.voted_for == self.key.replica.0;
+        if self.status().voters != [self.key.replica] && self.log_store.vote().is_some_and(has_led) {
             self.campaign();
         }
     }

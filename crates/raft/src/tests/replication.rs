@@ -308,7 +308,7 @@ async fn after_a_restart_of_all_replicas_the_former_leader_needs_no_timeout() {
     }
     for id in 1..=3 {
         cluster.start(id).await;
-        cluster.group(id).elect_if_due().await;
+        cluster.group(id).campaign_if_former_leader();
         // Only the campaign can elect a leader now.
         cluster.group(id).raft.runtime_config().elect(false);
     }
@@ -330,7 +330,7 @@ async fn a_leader_that_restarts_alone_gets_no_head_start() {
     let (term, stopped_at) = (cluster.group(leader).status().term, tokio::time::Instant::now());
     cluster.stop(leader).await;
     cluster.start(leader).await;
-    cluster.group(leader).elect_if_due().await;
+    cluster.group(leader).campaign_if_former_leader();
     // Without a rival, it wins in the end.
     while cluster.group(followers[0]).status().term == term {
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
