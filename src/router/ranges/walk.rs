@@ -197,7 +197,7 @@ mod tests {
         let expected = [("a/m".into(), 0, 0, 10), ("a/m".into(), 1, 1, 10), ("a/".into(), 2, 3, 20)];
         assert_eq!(Vec::from_iter(walk.legs().iter().map(describe)), expected);
         let ids = Vec::from_iter(walk.legs().iter().map(|leg| walk.request_id(leg) == before_split));
-        assert_eq!(ids, [true, false, false], "only the parent remembers the step that was under way");
+        assert_eq!(ids, [true, false, false], "only the parent remembers the step that was in flight");
 
         walk.advance(&[stride(1, None), stride(2, None), stride(4, None)]);
         assert_eq!((walk.is_done(), walk.amount().keys, walk.token()), (true, 10, Bytes::new()));

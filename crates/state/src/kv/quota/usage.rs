@@ -135,7 +135,7 @@ impl PrefixUsage {
         Ok(())
     }
 
-    /// Moves the horizon to the partition time `now`. Call this between two applies, while no count is under way.
+    /// Moves the horizon to the partition time `now`. Call this between two applies, while no count is in flight.
     pub fn pass(&self, now: u64, keyspace: &Keyspace) -> Result<Option<Passed>, StateError> {
         let mut all = self.0.lock();
         let Some(Sums { range, prefixes, horizon, .. }) = all.as_mut().filter(|all| all.horizon < now) else {
