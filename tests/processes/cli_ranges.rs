@@ -61,6 +61,24 @@ fn a_copy_overwrites_nothing_unless_it_is_forced() {
 }
 
 #[test]
+fn a_copy_keeps_a_key_that_is_created_meanwhile() {
+    let node = Node::start();
+    let puts = Vec::from_iter((100..300).map(|key| format!("put from/{key} copied")));
+    ok(cli(&node, &["--commands", &puts.join(";")]));
+    std::thread::scope(|threads| {
+        let copying =
+            threads.spawn(|| cli(&node, &["copy", "from/", "to/", "--batch-keys=1", "--in-flight=1"]));
+        while !copying.is_finished() && parts(cli(&node, &["get", "to/100"])).0 != 0 {}
+        let is_first = parts(cli(&node, &["put", "to/299", "theirs", "--if-absent"])).0 == 0;
+        let (exit, _, err) = parts(copying.join().unwrap());
+        // On a busy machine, the copy can reach the key first.
+        let expected = if is_first { (4, "theirs\n") } else { (0, "copied\n") };
+        assert_eq!((exit, ok(cli(&node, &["get", "to/299"])).as_str()), expected, "{err}");
+        assert_eq!(err.contains("to/299 was created during the copy"), is_first, "{err}");
+    });
+}
+
+#[test]
 fn deleting_a_prefix_needs_confirmation() {
     let node = start_with_keys();
     for words in [&["delete", "--prefix", "app/"][..], &["-batch", "-commands=delete --prefix app/"]] {

@@ -16,7 +16,7 @@ use crate::cli::{Session, hints};
 use crate::terminal::text::escape;
 use crate::terminal::{Fault, Format, Outcome};
 use rushkv_client::error::{Error, Reason};
-use rushkv_client::{Keys, Record, ScanOptions};
+use rushkv_client::{Keys, Precondition, Record, ScanOptions};
 use rushkv_protocol::keys::quoted;
 use rushkv_protocol::limits::check_key;
 
@@ -27,7 +27,9 @@ pub(in crate::cli) async fn run(session: &mut Session, args: CopyPrefix) -> Outc
         check_unused(session, &to).await?;
     }
     let (file, count) = read(session, &from, &to).await?;
-    let (copied, result) = import::write_all(session, file, "the copy", args.batches).await;
+    // Another client may write to the target after the check.
+    let precondition = if args.force { Precondition::default() } else { Precondition::Absent };
+    let (copied, result) = import::write_all(session, file, precondition, args.batches).await;
     match session.printer.format() {
         Format::Json => session.printer.json(&json!({ "copied": copied, "complete": result.is_ok() }))?,
         _ => session.printer.line(&format!("{} copied", keys(copied)))?,
@@ -36,7 +38,7 @@ pub(in crate::cli) async fn run(session: &mut Session, args: CopyPrefix) -> Outc
     if result.is_err() {
         session
             .printer
-            .message("the copy is incomplete; once the error below is resolved, repeat it with --force");
+            .message("the copy is incomplete; to finish it, resolve the error below, and add --force, which overwrites existing keys");
     } else if count == 0 {
         hints::after_no_match(Some(&from), &mut session.printer);
     }

@@ -30,7 +30,7 @@ use crate::terminal::signals::Listener;
 use crate::terminal::text::{escape, rounded, unix_ms};
 use crate::terminal::{Fault, Format, Outcome};
 use rushkv_client::error::{Error, Happened, Reason};
-use rushkv_client::{Client, PutOptions, Write};
+use rushkv_client::{Client, Precondition, PutOptions, Write};
 use rushkv_protocol::backoff::Backoff;
 use rushkv_protocol::input;
 
@@ -57,6 +57,15 @@ struct Batch {
     bytes: usize,
     /// Number of lines before the batch.
     start: u64,
+}
+
+/// Where the lines come from.
+#[derive(Clone, Copy)]
+enum Job {
+    /// From a file of the user.
+    Import { keep_ttl: bool },
+    /// From `copy`. Errors name keys, because the user never sees these lines.
+    Copy { precondition: Precondition },
 }
 
 pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome {
@@ -97,7 +106,8 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
     }
     let bar = session.printer.bar(size, "{bytes}/{total_bytes}", "{bytes}");
     let started = Instant::now();
-    let mut import = Tasks::start(&session.client, lines_of(file), start, args.batches, args.keep_ttl);
+    let job = Job::Import { keep_ttl: args.keep_ttl };
+    let mut import = Tasks::start(&session.client, lines_of(file), start, args.batches, job);
     let result = import.finish(progress_file.as_ref(), &bar).await;
     bar.finish_and_clear();
 
@@ -157,16 +167,17 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
     result.map(|()| 0)
 }
 
-/// Writes an export that this program has just made. Returns the number of written keys, also after a failure.
+/// Writes the export that `copy` has just made. Returns the number of written keys, also after a failure.
 pub(super) async fn write_all(
     session: &Session,
     file: File,
-    name: &str,
+    precondition: Precondition,
     batches: Batches,
 ) -> (u64, Result<(), Fault>) {
     let bar = session.printer.bar(file.metadata().ok().map(|metadata| metadata.len()), "{percent}%", "");
-    let lines = Lines::new(file, Path::new(name), Bytes::new());
-    let mut import = Tasks::start(&session.client, lines, Position::default(), batches, false);
+    let lines = Lines::new(file, Path::new("the copy"), Bytes::new());
+    let mut import =
+        Tasks::start(&session.client, lines, Position::default(), batches, Job::Copy { precondition });
     let result = import.finish(None, &bar).await;
     bar.finish_and_clear();
     let written = import.tracker.lock().written();
@@ -330,7 +341,7 @@ struct Tasks {
 }
 
 impl Tasks {
-    fn start(client: &Client, lines: Lines, start: Position, settings: Batches, keep_ttl: bool) -> Tasks {
+    fn start(client: &Client, lines: Lines, start: Position, settings: Batches, job: Job) -> Tasks {
         let count = usize::from(settings.in_flight);
         let tracker = Arc::new(Mutex::new(Tracker::new(count, start)));
         let mut lanes = JoinSet::new();
@@ -342,6 +353,7 @@ impl Tasks {
                 number,
                 client: client.clone(),
                 retry_for: settings.retry_for,
+                job,
                 file: lines.file.clone(),
                 tracker: tracker.clone(),
             };
@@ -350,7 +362,7 @@ impl Tasks {
         let (done, reader) = oneshot::channel();
         let mut source = Reader {
             lines,
-            keep_ttl,
+            job,
             position: start,
             batches: (0..count).map(|_| None).collect(),
             batch_keys: usize::from(settings.batch_keys),
@@ -414,7 +426,7 @@ impl Tasks {
 
 struct Reader {
     lines: Lines,
-    keep_ttl: bool,
+    job: Job,
     /// The position up to which records have been added to batches.
     position: Position,
     /// The incomplete batch of each lane.
@@ -441,6 +453,10 @@ impl Reader {
     fn read_all(&mut self) -> Result<(), Fault> {
         let is_pipe = !self.lines.source.metadata().is_ok_and(|metadata| metadata.is_file());
         let mut send_at = Instant::now() + PIPE_WAIT_MAX;
+        let (keep_ttl, precondition) = match self.job {
+            Job::Import { keep_ttl } => (keep_ttl, Precondition::default()),
+            Job::Copy { precondition } => (false, precondition),
+        };
         loop {
             if is_pipe && !self.lines.has_input_before(send_at) {
                 if !self.send_all() {
@@ -453,13 +469,13 @@ impl Reader {
             if self.lines.end <= self.position {
                 continue;
             }
-            let export = self.lines.checker.export.as_ref().filter(|_| ttl.is_some() && !self.keep_ttl);
+            let export = self.lines.checker.export.as_ref().filter(|_| ttl.is_some() && !keep_ttl);
             let age =
                 export.map(|export| Duration::from_millis(unix_ms().saturating_sub(export.time_unix_ms)));
             let ttl = ttl.map(|ttl| ttl.saturating_sub(age.unwrap_or_default()));
             let has_expired = age.is_some() && ttl == Some(Duration::ZERO);
             if !has_expired {
-                let op = Write::put_with(key, value, PutOptions { ttl, ..PutOptions::default() });
+                let op = Write::put_with(key, value, PutOptions { precondition, ttl });
                 if !self.add(op, self.lines.end.lines) {
                     return Ok(());
                 }
@@ -523,6 +539,7 @@ struct Lane {
     number: usize,
     client: Client,
     retry_for: Duration,
+    job: Job,
     file: PathBuf,
     tracker: Arc<Mutex<Tracker>>,
 }
@@ -558,11 +575,11 @@ impl Lane {
             };
             let Some((first, error)) = failed.first().cloned() else { return Ok(()) };
             if let Some((at, error)) = failed.iter().find(|(_, error)| !is_transient(error)) {
-                return Err(self.add_line(batch.lines[*at], error));
+                return Err(self.locate(&batch, *at, error));
             }
             let since = *failing_since.get_or_insert_with(Instant::now);
             if since.elapsed() + backoff.delay() > self.retry_for {
-                return Err(self.add_line(batch.lines[first], &error));
+                return Err(self.locate(&batch, first, &error));
             }
             if failed.iter().any(|(_, error)| error.happened() == Happened::Unknown) {
                 sleep_until(deadline + NETWORK_DELAY_MAX).await;
@@ -573,9 +590,19 @@ impl Lane {
         }
     }
 
-    fn add_line(&self, line: u64, error: &Error) -> Fault {
+    /// Names the write of a batch that has failed.
+    fn locate(&self, batch: &Batch, at: usize, error: &Error) -> Fault {
         let mut error = error.clone();
-        error.message = format!("{}: line {line}: {}", self.file.display(), error.message);
+        let key = escape(&batch.ops[at].key);
+        error.message = match self.job {
+            Job::Import { .. } => {
+                format!("{}: line {}: {}", self.file.display(), batch.lines[at], error.message)
+            }
+            Job::Copy { .. } if error.reason == Reason::PreconditionFailed => {
+                format!("{key} was created during the copy, and is kept")
+            }
+            Job::Copy { .. } => format!("writing {key}: {}", error.message),
+        };
         Fault::Call(error)
     }
 }
