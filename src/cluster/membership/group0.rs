@@ -75,7 +75,7 @@ impl Membership {
             (None, None) => {}
         }
         if let Some(me) = self.view.local_member() {
-            me.meta.elect_if_due().await;
+            me.meta.elect_if_alone().await;
             if me.state.borrow().version >= crate::version::VERSION_6 {
                 me.meta.campaign_if_former_leader();
             }

@@ -144,7 +144,7 @@ impl Reconciler {
             crash_point::reached("bootstrap.partition-created");
             group.start_first_election(initial.first() == Some(&replica));
         } else {
-            group.elect_if_due().await;
+            group.elect_if_alone().await;
             if state.version >= VERSION_6 {
                 group.campaign_if_former_leader();
             }

@@ -226,7 +226,7 @@ mod tests {
         let (store, log, peers) = (node.store.clone(), node.wal.log(key), Arc::new(raft::NoPeers));
         let group = raft::Group::open(key, store, log, NewerMachine, &node.metrics, peers).await.unwrap();
         group.initialize(&[key.replica]).await.unwrap();
-        group.elect_if_due().await;
+        group.elect_if_alone().await;
         while group.stale().unwrap().get(TOTALS).unwrap().is_none() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

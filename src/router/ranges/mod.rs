@@ -131,7 +131,8 @@ impl Ranges {
                 Err(_) if has_progress => break,
                 Err(error) => return Err(error),
             };
-            (*walk, has_progress) = (advanced, true);
+            *walk = advanced;
+            has_progress = true;
             for (prefix, amount) in counted {
                 prefix_bytes += prefix.len() + size_of::<v1::PrefixCount>();
                 *prefixes.entry(prefix).or_default() += amount;

@@ -40,7 +40,7 @@ impl Group {
     }
 
     /// Starts an election without waiting for a timeout, if this replica is the only voter.
-    pub async fn elect_if_due(&self) {
+    pub async fn elect_if_alone(&self) {
         if !self.may_lead() {
             return;
         }
@@ -72,7 +72,8 @@ pub(super) fn grants_pre_vote(
     answer: &VoteResponse<TypeConfig>,
     silence: Option<Duration>,
 ) -> bool {
-    let (candidate, leader) = (request.vote.leader_id, answer.vote.leader_id);
+    let candidate = request.vote.leader_id;
+    let leader = answer.vote.leader_id;
     let is_own_leader =
         answer.vote.committed && candidate.voted_for == leader.voted_for && candidate.term > leader.term;
     match silence {

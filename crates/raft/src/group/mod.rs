@@ -307,7 +307,7 @@ impl Group {
             store: group_store,
         };
         runtime::spawn(count_elections(group.changes(), metrics.elections_won.clone()));
-        // A sole voter elects itself as soon as it runs. That of group 0 waits for `elect_if_due`, because its node can only
+        // A sole voter elects itself as soon as it runs. That of group 0 waits for `elect_if_alone`, because its node can only
         // ask whether it is outdated once this replica is open.
         let waits_for_node = key.group == GroupId::META && group.is_last_copy();
         group.raft.runtime_config().elect(group.may_lead() && !waits_for_node);

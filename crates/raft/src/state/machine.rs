@@ -1,6 +1,7 @@
 //! The interface for replicated state machines. Commands, replies and records are raw bytes.
 
 use std::cell::Cell;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,7 +9,7 @@ use indexmap::IndexMap;
 use parking_lot::{Mutex, MutexGuard};
 use rushkv_base::codec::Malformed;
 use rushkv_base::hint::START_NEWER;
-use rushkv_storage::{self as storage, Batch};
+use rushkv_storage::{self as storage, Batch, Order};
 
 use super::keyspace::Keyspace;
 use super::state_machine::blocking;
@@ -154,6 +155,9 @@ impl AnyMachine {
 /// Maximum number of writes that the store adds to each batch.
 const STORE_WRITES_MAX: usize = 2;
 
+/// [`ApplyBatch::sweep`] ends after it has read this much, which also limits the size of its result.
+const SWEEP_BYTES_MAX: usize = 8 << 20;
+
 /// The writes of one batch of commands. They are collected here, and written to the engine at the end. Reads see the
 /// engine's state together with these writes.
 #[derive(Debug)]
@@ -230,6 +234,37 @@ impl<'a> ApplyBatch<'a> {
         }
     }
 
+    /// Returns the current values of the first `keys`, from one scan. For neighbouring keys, that is several times as fast as a
+    /// lookup for each. It ends early, maybe at once, where the keys don't ascend, or have too many others between them.
+    pub fn sweep(&self, keys: &[Key]) -> storage::Result<Vec<Option<Bytes>>> {
+        let Some(keys @ [Key(first), .., Key(last)]) = keys.chunk_by(|a, b| a.0 < b.0).next() else {
+            return Ok(Vec::new());
+        };
+        blocking(|| {
+            let view = self.keyspace.engine().view_of(self.keyspace.key(&[]))?;
+            let range = (Bound::Included(first.clone()), Bound::Included(last.clone()));
+            let mut entries = view.entries(range, Order::Ascending);
+            let mut next = entries.next().transpose()?;
+            let mut values = Vec::with_capacity(keys.len());
+            let mut read_keys = 0;
+            let mut read_bytes = 0;
+            for Key(key) in keys {
+                let mut stored = None;
+                while let Some((found, value)) = next.take_if(|(found, _)| *found <= *key) {
+                    read_keys += 1;
+                    read_bytes += value.as_ref().map_or(0, Bytes::len);
+                    if read_keys > 2 * keys.len() || read_bytes > SWEEP_BYTES_MAX {
+                        return Ok(values);
+                    }
+                    stored = value.filter(|_| found == *key);
+                    next = entries.next().transpose()?;
+                }
+                values.push(self.writes.get(key).cloned().unwrap_or(stored));
+            }
+            Ok(values)
+        })
+    }
+
     fn read(
         &self,
         key: &[u8],
@@ -299,6 +334,34 @@ mod tests {
             (batch.misses(), other.is_finished())
         });
         assert_eq!(runtime.block_on(read).unwrap(), (20_000, false));
+    }
+
+    #[test]
+    fn a_sweep_agrees_with_single_reads() {
+        // The bits of a number say which of six keys are stored, put in the batch, deleted in it, or read.
+        for (stored, read) in (0..64u8).flat_map(|stored| (0..64u8).map(move |read| (stored, read))) {
+            let engine = storage::open(Kind::Memory, "".as_ref(), &Options::default()).unwrap();
+            let keyspace = Keyspace::new(engine.clone(), KeyspaceId(1));
+            let mut batch = ApplyBatch::new(&keyspace);
+            let keys_of = |bits: u8| -> Vec<Key> {
+                (0..6).filter(|key| bits >> key & 1 == 1).map(|key| Key(keyspace.key(&[key]))).collect()
+            };
+            for key in keys_of(stored) {
+                let value = key.0.clone();
+                batch.put(key, value);
+            }
+            engine.apply(batch.take_batch()).unwrap();
+            keys_of(0b100).into_iter().for_each(|key| batch.put(key, "pending".into()));
+            keys_of(0b1000).into_iter().for_each(|key| batch.delete(key));
+
+            let mut keys = keys_of(read);
+            let ascending = keys.len();
+            keys.extend(keys_of(1));
+            let swept = batch.sweep(&keys).unwrap();
+            let single: Vec<_> = keys.iter().take(swept.len()).map(|key| batch.get(key).unwrap()).collect();
+            assert_eq!(swept, single, "stored {stored:b}, read {read:b}");
+            assert!(swept.len() == ascending || ascending < 3, "stored {stored:b}, read {read:b}");
+        }
     }
 
     #[test]

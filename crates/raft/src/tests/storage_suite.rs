@@ -172,7 +172,7 @@ pub(crate) async fn group(disk: &OpenDisk) -> Group {
     if !group.is_initialized().await.unwrap() {
         group.initialize(&[key().replica]).await.unwrap();
     }
-    group.elect_if_due().await;
+    group.elect_if_alone().await;
     group
 }
 

@@ -227,12 +227,14 @@ impl Machine {
         }
         let at = self.moment(index, batch);
         let mut deleted = 0;
-        for key in keys {
+        let record_keys: Vec<Key> = keys.iter().map(|key| batch.key([&[RECORD], key])).collect();
+        let mut swept = batch.sweep(&record_keys)?.into_iter();
+        for (key, record_key) in keys.into_iter().zip(record_keys) {
+            let stored = swept.next().map_or_else(|| batch.get_once(&record_key), Ok)?;
             if index <= self.replay_until && has_taken_effect(index, &key, batch)? {
                 continue;
             }
-            let record_key = batch.key([&[RECORD], &key]);
-            let stored = live(&key, batch.get_once(&record_key)?)?;
+            let stored = live(&key, stored)?;
             if let Some(old) = stored.filter(|record| record.mod_revision <= revision) {
                 deleted += u64::from(!old.has_expired(at.now));
                 self.replace((index, at), (key, record_key), Some(old), None, batch);
@@ -273,10 +275,15 @@ impl Machine {
         batch: &mut ApplyBatch<'_>,
     ) -> Result<(), StateError> {
         let is_bulk = records.len() > BULK_RECORDS_MIN;
-        for (key, new) in records {
+        let record_keys: Vec<Key> = records.iter().map(|(key, _)| batch.key([&[RECORD], key])).collect();
+        let mut swept = if is_bulk { batch.sweep(&record_keys)? } else { Vec::new() }.into_iter();
+        for ((key, new), record_key) in records.into_iter().zip(record_keys) {
+            let old = match swept.next() {
+                Some(old) => old,
+                None if is_bulk => batch.get_once(&record_key)?,
+                None => batch.get(&record_key)?,
+            };
             if index > self.replay_until || !has_taken_effect(index, &key, batch)? {
-                let record_key = batch.key([&[RECORD], &key]);
-                let old = if is_bulk { batch.get_once(&record_key)? } else { batch.get(&record_key)? };
                 let old = live(&key, old)?;
                 self.replace((index, at), (key, record_key), old, new, batch);
             }

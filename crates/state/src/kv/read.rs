@@ -149,8 +149,7 @@ pub fn get(keyspace: &Keyspace, key: &[u8]) -> Result<Option<Record>, StateError
 pub(super) fn replaced_records(command: &[u8]) -> Vec<Bytes> {
     match decode_command(command) {
         Ok(Command::Writes(ops)) => ops.iter().map(|op| record_key(&op.key)).collect(),
-        Ok(Command::Delete(deletion)) => deletion.keys.iter().map(|key| record_key(key)).collect(),
-        // The leader has just read the records of a transaction, and an error is left to the apply.
+        // The leader has just read the records of a transaction, a deletion scans its own, and an error is left to the apply.
         _ => Vec::new(),
     }
 }

@@ -330,7 +330,7 @@ async fn an_unknown_command_stops_the_node_without_a_quarantine() {
     let replica = StoredReplica::new(&BTreeMap::new());
     let group = replica.open(Machine::new(true)).await.unwrap();
     group.initialize(&[group.key().replica]).await.unwrap();
-    group.elect_if_due().await;
+    group.elect_if_alone().await;
     let deadline = Instant::now() + Duration::from_secs(30);
     while let Err(ProposeError::NotLeader { .. }) =
         group.propose(Bytes::from_static(&[0, 99]), deadline).await

@@ -101,8 +101,10 @@ pub(super) fn amount_of(key: &[u8], record: &Record) -> Amount {
 
 /// Returns the keys for one step of a deletion, and their size.
 fn find_old(input: &Input, keys: &Keys, mark: u64) -> Result<(Vec<Bytes>, Stride), Failure> {
-    let (mut old, mut found) = (Vec::new(), Stride::default());
-    let (mut list_bytes, mut read_bytes) = (0, 0);
+    let mut old = Vec::new();
+    let mut found = Stride::default();
+    let mut list_bytes = 0;
+    let mut read_bytes = 0;
     let view = input.view()?;
     for (read_keys, entry) in input.entries(&view, keys, Order::Ascending)?.enumerate() {
         let (key, record) = entry.map_err(|error| (input.partition, error))?;

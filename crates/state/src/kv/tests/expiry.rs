@@ -312,7 +312,7 @@ async fn start(replica: &StoredReplica) -> (Group, Arc<Totals>) {
     let totals = machine.totals();
     let group = replica.open(machine).await.unwrap();
     group.initialize(&[group.key().replica]).await.unwrap();
-    group.elect_if_due().await;
+    group.elect_if_alone().await;
     (group, totals)
 }
 
