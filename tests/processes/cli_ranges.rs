@@ -72,7 +72,7 @@ fn a_copy_keeps_a_key_that_is_created_meanwhile() {
         let is_first = parts(cli(&node, &["put", "to/299", "theirs", "--if-absent"])).0 == 0;
         let (exit, _, err) = parts(copying.join().unwrap());
         // On a busy machine, the copy can reach the key first.
-        let expected = if is_first { (4, "theirs\n") } else { (0, "copied\n") };
+        let expected = if is_first { (4, "theirs") } else { (0, "copied") };
         assert_eq!((exit, ok(cli(&node, &["get", "to/299"])).as_str()), expected, "{err}");
         assert_eq!(err.contains("to/299 was created during the copy"), is_first, "{err}");
     });

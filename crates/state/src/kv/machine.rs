@@ -275,7 +275,7 @@ impl Machine {
         batch: &mut ApplyBatch<'_>,
     ) -> Result<(), StateError> {
         let is_bulk = records.len() > BULK_RECORDS_MIN;
-        let record_keys: Vec<Key> = records.iter().map(|(key, _)| batch.key([&[RECORD], key])).collect();
+        let record_keys: Vec<Key> = records.keys().map(|key| batch.key([&[RECORD], key])).collect();
         let mut swept = if is_bulk { batch.sweep(&record_keys)? } else { Vec::new() }.into_iter();
         for ((key, new), record_key) in records.into_iter().zip(record_keys) {
             let old = match swept.next() {
