@@ -16,6 +16,9 @@ use crate::tls::Tls;
 /// memory, was exhausted. Retrying immediately would only fail again.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// A flood of connections must not keep a stopping server accepting.
+const BACKLOG_SERVED_MAX: usize = 128;
+
 /// Resolves when a connection has to end, because the server stops or a cluster secret was removed.
 pub(crate) async fn stopped(mut stopping: watch::Receiver<bool>) {
     // Ignore an error: it means that the sender was dropped, so the server has already stopped.
@@ -97,13 +100,25 @@ where
     }
     // Close the listener before draining, so that new clients are refused immediately instead of waiting in the
     // backlog.
-    drop(listener);
+    for stream in close(listener) {
+        connections.spawn(serve(stream, by_age.replaceable(), stopping.subscribe()));
+    }
     stopping.send_replace(true);
     let drained = async { while connections.join_next().await.is_some() {} };
     let _ = tokio::time::timeout(drain, drained).await;
     let unfinished = connections.len();
     connections.shutdown().await;
     unfinished
+}
+
+/// Closes a listener, and returns the connections in its backlog. Their clients may already have sent a request.
+fn close(listener: TcpListener) -> Vec<TcpStream> {
+    // The listener does not block, so this ends once the backlog is empty.
+    let Ok(listener) = listener.into_std() else { return Vec::new() };
+    let waiting = listener.incoming().map_while(Result::ok).take(BACKLOG_SERVED_MAX);
+    waiting
+        .filter_map(|stream| stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).ok())
+        .collect()
 }
 
 /// The connections that the server may close to make room for newer ones.

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -43,6 +45,13 @@ const ERROR_RESETS_MAX: usize = 1024;
 /// How long to wait during shutdown for a client to close its connection. Most clients close it as soon as they receive
 /// the GOAWAY frame.
 const LINGER_MAX: Duration = Duration::from_secs(1);
+
+/// How long a stopping server still serves connections that are idle or new. HTTP/1.1 has no message that could warn them,
+/// and a request that is on its way when they are closed would have an unknown outcome.
+const LAST_REQUEST_WAIT: Duration = Duration::from_secs(1);
+
+/// Asks clients to close an idle connection before [`limits::HTTP1_IDLE_MAX`], for the same reason.
+const KEEP_ALIVE: HeaderValue = HeaderValue::from_static("timeout=70");
 
 /// How long a client has to finish its calls and read their errors, once its connection must end because of its token.
 /// A removed user must hold nothing after a second.
@@ -111,7 +120,7 @@ async fn wait_for_tls(
 ) {
     let accepted = tokio::select! {
         accepted = timeout_at(opening.deadline, tls.accept(stream)) => accepted,
-        () = listen::stopped(stopping.clone()) => return,
+        () = last_request_is_over(&stopping) => return,
     };
     match accepted {
         Ok(Ok(Accepted::Client(stream))) => {
@@ -190,7 +199,7 @@ async fn read_start(
     // Read the preface here, because hyper would wait for it without a timeout.
     let preface = tokio::select! {
         read = timeout_at(deadline, preface(stream, deadline)) => read,
-        () = listen::stopped(stopping.clone()) => return None,
+        () = last_request_is_over(stopping) => return None,
     };
     match preface {
         Ok(Ok(Some(start))) => return Some(start),
@@ -215,12 +224,13 @@ async fn serve_requests(
         Start::Http2 => lend(stream, Bytes::from_static(&PREFACE), None),
         Start::Http1(read, _) => lend(stream, read.clone(), None),
     };
-    stream.pacing =
-        (state.remote != Remote::Node).then(|| Pacing::new(state.clone(), matches!(start, Start::Http1(..))));
+    let is_http1 = matches!(start, Start::Http1(..));
+    stream.pacing = (state.remote != Remote::Node).then(|| Pacing::new(state.clone(), is_http1));
     let is_rejected = Notify::new();
     let must_end = async {
         tokio::select! {
-            () = listen::stopped(stopping.clone()) => {}
+            () = listen::stopped(stopping.clone()), if !is_http1 => {}
+            () = last_request_is_over(&stopping) => {}
             () = is_rejected.notified() => {}
         }
     };
@@ -250,6 +260,11 @@ async fn serve_requests(
     }
 }
 
+async fn last_request_is_over(stopping: &watch::Receiver<bool>) {
+    listen::stopped(stopping.clone()).await;
+    sleep(LAST_REQUEST_WAIT).await;
+}
+
 async fn serve_http1(
     stream: LentStream,
     deadline: Instant,
@@ -261,7 +276,13 @@ async fn serve_http1(
     let has_request = AtomicBool::new(false);
     let service = service_fn(|request| {
         has_request.store(true, Ordering::Relaxed);
-        dispatch.call(request, state, stopping)
+        dispatch.call(request, state, stopping).map_ok(|mut response| {
+            match *stopping.borrow() {
+                true => response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close")),
+                false => response.headers_mut().insert("keep-alive", KEEP_ALIVE),
+            };
+            response
+        })
     });
     let mut builder = hyper::server::conn::http1::Builder::new();
     builder

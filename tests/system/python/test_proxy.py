@@ -126,6 +126,21 @@ def test_the_console_loads(proxy):
     assert proxy.open("POST", "v1/rpc/Cluster/Identify", headers={"Origin": "https://evil.example"}).status == 403
 
 
+def test_no_request_fails_while_each_node_is_stopped_in_turn():
+    with SecuredCluster(3, f"tls.names={NAME}") as cluster:
+        for turn, node in enumerate(cluster.nodes):
+            # A new nginx has not begun to avoid any node.
+            with nginx(cluster) as proxy:
+                cluster.wait_for("cluster", "restart-check")
+                node.stop()
+                for number in range(6):
+                    assert json.load(proxy.open("POST", f"v1/add?key=n{turn}"))["value"] == number + 1
+                    assert proxy.value("PUT", "a/../b", f"{turn}/{number}").status == 200
+                    assert proxy.value("GET", "a/../b").read().decode() == f"{turn}/{number}"
+            node.start()
+            node.await_ready()
+
+
 def test_a_watch_of_512_partitions_resumes_with_the_default_limits_of_nginx():
     def with_defaults(text):
         return re.sub(r"server 10\.0\.0\..*|large_client_header_buffers.*", "", text)
