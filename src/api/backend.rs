@@ -105,6 +105,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns whether this node belongs to the cluster with this ID.
     fn belongs_to_cluster(&self, id: &str) -> bool;
 
+    /// Returns the ID of the cluster, or the reason why the node serves none.
+    fn served_cluster(&self) -> Result<String>;
+
+    /// Returns one hash and the applied revision of each replica on this node.
+    fn local_revisions(&self) -> Vec<(u64, u64)>;
+
     /// Returns the node's budget for expensive work.
     fn work_budget(&self) -> Arc<WorkBudget>;
 
@@ -204,6 +210,17 @@ impl Backend for Node {
 
     fn belongs_to_cluster(&self, id: &str) -> bool {
         self.view.belongs_to_cluster(id)
+    }
+
+    fn served_cluster(&self) -> Result<String> {
+        self.view.served_cluster()
+    }
+
+    fn local_revisions(&self) -> Vec<(u64, u64)> {
+        let replicas = self.replicas.all().into_iter();
+        replicas
+            .filter_map(|(_, replica)| Some((replica.totals.assignment()?.first, replica.feed.newest())))
+            .collect()
     }
 
     fn work_budget(&self) -> Arc<WorkBudget> {

@@ -42,9 +42,6 @@ pub trait ControlPlane: Backend {
     /// Returns whether this node knows all tokens. If it doesn't, an unknown token may simply be new.
     fn knows_all_tokens(&self) -> bool;
 
-    /// Returns the ID of the cluster, or the reason why the node serves none.
-    fn served_cluster(&self) -> Result<String>;
-
     /// Returns the IDs of the clusters that this one was restored or recovered from.
     fn ancestors(&self) -> Vec<String>;
 
@@ -97,10 +94,6 @@ impl ControlPlane for Node {
 
     fn knows_all_tokens(&self) -> bool {
         self.users.knows_all_tokens()
-    }
-
-    fn served_cluster(&self) -> Result<String> {
-        self.view.served_cluster()
     }
 
     fn ancestors(&self) -> Vec<String> {

@@ -225,6 +225,14 @@ impl Backend for Fake {
         id == "c1"
     }
 
+    fn served_cluster(&self) -> Result<String> {
+        Ok("c1".into())
+    }
+
+    fn local_revisions(&self) -> Vec<(u64, u64)> {
+        Vec::new()
+    }
+
     fn traffic(&self) -> &Traffic {
         &self.traffic
     }
@@ -262,10 +270,6 @@ impl ControlPlane for Fake {
 
     fn knows_all_tokens(&self) -> bool {
         !self.is_isolated.load(Ordering::Relaxed)
-    }
-
-    fn served_cluster(&self) -> Result<String> {
-        Ok("c1".into())
     }
 
     fn ancestors(&self) -> Vec<String> {

@@ -200,6 +200,36 @@ async fn all_routes_work_as_described() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_write_acts_once() {
+    let (_dir, node, _) = start(Kind::Fjall).await;
+    let mut api = Checked::new(Http::new(node.grpc, false));
+    let adds = Vec::from_iter((0..20).map(|key| json!({"add": {"key": format!("n/{key}"), "delta": 1}})));
+    let writes = [
+        ("POST /v1/add?key=n/0", String::new()),
+        ("POST /v1/batch-write", json!({"operations": adds}).to_string()),
+        ("POST /v1/txn", json!({"then": adds[..4]}).to_string()),
+    ];
+    let mut token = String::new();
+    for (key, (route, body)) in writes.iter().enumerate() {
+        let head = format!("{route}\nIdempotency-Key: {key}");
+        token = api.call(428, &head, body).await.header("rushkv-since").into();
+        let head = format!("{head}\nRushKV-Since: {token}");
+        let first = api.call(200, &head, body).await;
+        assert_eq!(api.call(200, &head, body).await.json(), first.json());
+        token = first.header("rushkv-since").into();
+    }
+    // The token of the last response serves any key, without another round trip.
+    for (key, sum) in [(0, 4), (3, 3), (19, 2)] {
+        let head = format!("POST /v1/add?key=n/{key}\nIdempotency-Key: next {key}\nRushKV-Since: {token}");
+        assert_eq!(api.call(200, &head, "").await.json()["value"], sum);
+    }
+    let other_write = format!("POST /v1/add?key=n/0&delta=2\nIdempotency-Key: 0\nRushKV-Since: {token}");
+    api.call(400, &other_write, "").await;
+    drop(api);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn mistakes_and_foreign_pages_are_refused_without_an_effect() {
     let (_dir, node, _) = start(Kind::Fjall).await;
     let mut api = Checked::new(Http::new(node.grpc, false));
@@ -224,7 +254,12 @@ async fn mistakes_and_foreign_pages_are_refused_without_an_effect() {
         (400, "PUT /v1/kv/k\nContent-Encoding: gzip", ""),
         (400, "DELETE /v1/kv/k", r#"{"precondition":{"version":1}}"#),
         (400, "POST /v1/add/k", "5"),
-        (400, "POST /v1/add/k\nIdempotency-Key: 1", ""),
+        (400, "POST /v1/add/k\nX-Idempotency-Key: 1", ""),
+        (400, "POST /v1/add/k\nIdempotency-Key: ", ""),
+        (400, "POST /v1/add/k\nRushKV-Since: AAAA", ""),
+        (400, "POST /v1/add/k\nIdempotency-Key: 1\nRushKV-Since: AAAAAAAA", ""),
+        (400, "POST /v1/delete-range\nIdempotency-Key: 1", r#"{"prefix":"k"}"#),
+        (428, "POST /v1/add/k\nIdempotency-Key: 1", ""),
         (400, "POST /v1/txn", r#"{"then":[{"get":{"key":"k","consistency":"stale"}}]}"#),
         (400, "POST /v1/add/k?delta=1.5", ""),
         (400, "PUT /v1/kv/k\nTransfer-Encoding: gzip, chunked", "v"),

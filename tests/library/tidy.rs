@@ -111,6 +111,7 @@ const HOMES: &[(&str, &[&str])] = &[
         "base64",
         &[
             "src/api/http/json/",
+            "src/api/http/since.rs",
             "src/daemon/salvage.rs",
             "crates/tools/src/terminal/",
             "crates/tools/src/cli/",
@@ -162,6 +163,7 @@ const HOMES: &[(&str, &[&str])] = &[
             "crates/state/src/kv/",
             "crates/state/src/meta/",
             "src/lineage/",
+            "src/api/http/since.rs",
             "src/migration/",
             "crates/base/src/codec.rs",
             "src/cluster/changes/plan.rs",

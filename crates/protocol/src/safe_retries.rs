@@ -61,6 +61,10 @@ impl Revisions {
         }
     }
 
+    pub fn all(&self) -> Vec<KnownRevision> {
+        self.lock().values().copied().collect()
+    }
+
     pub fn clear(&self) {
         self.lock().clear();
     }
@@ -92,6 +96,12 @@ impl Revisions {
             let revision = known.map_or(revision, |known| known.revision.max(revision));
             (last_hash, KnownRevision { revision, first_hash, last_hash })
         }));
+    }
+}
+
+impl FromIterator<KnownRevision> for Revisions {
+    fn from_iter<I: IntoIterator<Item = KnownRevision>>(all: I) -> Revisions {
+        Revisions(Mutex::new(all.into_iter().map(|known| (known.last_hash, known)).collect()))
     }
 }
 

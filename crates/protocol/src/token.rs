@@ -12,7 +12,7 @@ use std::io;
 use std::str::FromStr;
 
 #[cfg(feature = "secret")]
-pub use hash::{TokenHash, bind_request_id, is_same_header};
+pub use hash::{TokenHash, bind_request_id, is_same_header, request_id_of};
 
 use crate::hex::{decode, encode, is_placeholder, random};
 

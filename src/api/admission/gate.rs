@@ -17,6 +17,9 @@ use crate::error::{Error, Reason, Result, excerpt, invalid};
 use crate::metrics;
 use crate::transport::{CLUSTER, REQUESTED_CLUSTER};
 
+/// The methods of `Kv` that take an `Idempotency-Key` over HTTP.
+pub(crate) const REPEATABLE_METHODS: [&str; 6] = ["Put", "Delete", "Add", "Touch", "BatchWrite", "Txn"];
+
 /// The checks that all calls on a port have to pass.
 pub(in crate::api) struct Gate {
     pub authenticator: Arc<Authenticator>,
@@ -52,7 +55,7 @@ impl Gate {
         }
         let caller = self.authenticator.identify(method, headers, connection)?;
         if method.effect == Effect::Write {
-            check_idempotency_key(headers)?;
+            check_idempotency_key(method, headers)?;
             check_grpc_conditions(headers)?;
         }
         let share = caller.share(connection).clone();
@@ -63,23 +66,32 @@ impl Gate {
     }
 }
 
-/// A client that sends such a header repeats its write, and relies on the server to notice. A key alone is not enough for that
-/// (`docs/decisions/safe-retries.md`).
-fn check_idempotency_key(headers: &HeaderMap) -> Result<()> {
-    if !headers.keys().any(|name| name.as_str().ends_with("idempotency-key")) {
+/// A client that sends such a header repeats its write, and relies on the server to notice.
+fn check_idempotency_key(method: &Method, headers: &HeaderMap) -> Result<()> {
+    let is_supported = |name: &str| name == "idempotency-key" && is_repeatable(method) && !is_grpc(headers);
+    let mut names = headers.keys().map(|name| name.as_str());
+    let Some(name) = names.find(|name| name.ends_with("idempotency-key") && !is_supported(name)) else {
         return Ok(());
-    }
-    let message = "the header Idempotency-Key is not supported, so a repeated write would take effect twice; use the ETag \
-                   of the key as a precondition instead";
-    invalid(message)
+    };
+    invalid(format!(
+        "this call would ignore the header {}, so a repeated write could take effect twice; only the HTTP routes for keys, \
+         batches and transactions take it, under the name Idempotency-Key",
+        excerpt(name)
+    ))
+}
+
+fn is_repeatable(method: &Method) -> bool {
+    method.path.strip_prefix("/rushkv.v1.Kv/").is_some_and(|name| REPEATABLE_METHODS.contains(&name))
+}
+
+fn is_grpc(headers: &HeaderMap) -> bool {
+    headers.get("content-type").is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// gRPC has its preconditions in the request. Ignoring those of HTTP would make a write unconditional.
 fn check_grpc_conditions(headers: &HeaderMap) -> Result<()> {
     let has_condition = headers.contains_key("if-match") || headers.contains_key("if-none-match");
-    if has_condition
-        && headers.get("content-type").is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
-    {
+    if has_condition && is_grpc(headers) {
         let message = "If-Match and If-None-Match are headers of the HTTP API; in gRPC, set the precondition of the request";
         return invalid(message);
     }

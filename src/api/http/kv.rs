@@ -124,7 +124,7 @@ impl<N: Backend> Service<N> {
         if let Some(etag) = outcome.etag {
             etags::set(&mut reply, etag);
         }
-        Ok(reply)
+        Ok(self.retries.with_token(&call, reply, &[]))
     }
 
     /// Returns one page. The client continues with its `page_token`.
@@ -168,7 +168,8 @@ impl<N: Backend> Service<N> {
         let results = self.retries.batch(&call, &writes).await?;
         let outcomes =
             writes.iter().zip(results).map(|(write, result)| write_outcome(write, result)).collect();
-        Ok(call.reply(&v1::BatchWriteResponse { outcomes }))
+        let reply = call.reply(&v1::BatchWriteResponse { outcomes });
+        Ok(self.retries.with_token(&call, reply, &writes))
     }
 
     async fn open_snapshot(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {
@@ -187,7 +188,7 @@ impl<N: Backend> Service<N> {
         // Only a valid transaction has a key that stands for its partition.
         txn.check()?;
         let response = self.retries.one(&call, &txn.key(), &txn, |response| response.revision).await?;
-        Ok(call.reply(&response))
+        Ok(self.retries.with_token(&call, call.reply(&response), &[]))
     }
 }
 

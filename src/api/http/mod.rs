@@ -28,6 +28,7 @@ mod retries;
 mod routing;
 mod rpc;
 mod same_origin;
+mod since;
 mod watch;
 
 use std::future::ready;
@@ -58,6 +59,8 @@ pub(crate) use rpc::methods as rpc_methods;
 
 use super::Backend;
 use super::admission::connection_state::Connection;
+#[cfg(test)]
+pub(crate) use super::admission::gate::REPEATABLE_METHODS;
 use super::admission::response::CallState;
 use crate::access;
 use crate::error::{Error, Reason, excerpt};

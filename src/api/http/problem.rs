@@ -5,6 +5,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 use super::reply::{self, Reply};
+use super::since;
 use crate::api::wire::invalid;
 use crate::error::Error;
 
@@ -30,6 +31,7 @@ pub(super) fn respond(error: &Error) -> Reply {
     let status = error.reason.http_status();
     let mut reply = reply::new(CONTENT_TYPE, Bytes::from(encode(error)));
     *reply.status_mut() = status;
+    reply.headers_mut().extend(error.metadata.get(since::METADATA).and_then(|token| since::header(token)));
     match status {
         StatusCode::UNAUTHORIZED => {
             reply.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));

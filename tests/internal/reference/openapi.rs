@@ -5,7 +5,7 @@ use prost_reflect::{EnumValueDescriptor, FieldDescriptor, FileDescriptor, Kind, 
 use serde_json::{Map, Value, json};
 
 use crate::api::http::json::{NOT_PARAMETERS, OPAQUE, OPTIONAL, fields, messages, short_name};
-use crate::api::http::{ROUTES, SINGLE_KEY_METHODS, rpc_methods};
+use crate::api::http::{REPEATABLE_METHODS, ROUTES, SINGLE_KEY_METHODS, rpc_methods};
 use crate::error::TABLE;
 use crate::limits::SCAN_MESSAGE_RECORDS;
 
@@ -181,6 +181,25 @@ impl Schemas {
                 parameters.push(text_parameter("header", "Last-Event-ID", "Takes the place of position."));
             }
             _ => {}
+        }
+        if REPEATABLE_METHODS.contains(&name) {
+            parameters.extend([
+                text_parameter(
+                    "header",
+                    "Idempotency-Key",
+                    "Names this write, so that it acts once if it is repeated.",
+                ),
+                text_parameter(
+                    "header",
+                    "RushKV-Since",
+                    "A token from an earlier response, the same in all attempts. Without it, a write with an \
+                     Idempotency-Key fails with 428, and gets one.",
+                ),
+            ]);
+            for status in ["200", "default"] {
+                responses[status]["headers"]["RushKV-Since"] =
+                    header("The token for later writes, if this one has an Idempotency-Key.");
+            }
         }
         if name == "Put" {
             operation["requestBody"] = json!({"description": "The value, up to 1 MiB.", "content": raw});

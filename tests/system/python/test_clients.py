@@ -136,8 +136,9 @@ def test_examples_cli_demo_sh_runs_to_its_end_and_leaves_no_keys(node):
 
 def test_the_commands_of_docs_guides_http_md_print_what_the_page_shows(node):
     page = (REPO / "docs/guides/http.md").read_text(encoding="utf-8").replace("localhost:8080", node.address)
+    function = re.search(r"```bash\n(nodes=.*?)```", page, re.S)[1]
     for commands, shown in re.findall(r"```bash\n(.*?)```\n(?:```text\n(.*?)\n```)?", page, re.S):
-        output = run(["bash", "-euc", commands], env={"no_proxy": "*"}).stdout
+        output = run(["bash", "-euc", function + commands], env={"no_proxy": "*"}).stdout
         assert output.rstrip().endswith(shown) and '"happened"' not in output, output
 
 

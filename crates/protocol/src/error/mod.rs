@@ -74,6 +74,8 @@ pub enum Reason {
     Unimplemented,
     /// A bug in RushKV, or an invalid response. A write may have happened.
     Internal,
+    /// A write over HTTP has an `Idempotency-Key`, but no token in `RushKV-Since` that covers its keys.
+    SinceRequired,
 }
 
 /// Whether a failed write happened.
@@ -140,7 +142,7 @@ pub const DOMAIN: &str = "rushkv";
 ///
 /// A reason with an unknown outcome never uses the status `UNAVAILABLE` (invariant 10), because proxies and gRPC's own
 /// retry policies retry calls that fail with this status. The write could then happen twice.
-pub const TABLE: [Row; 22] = {
+pub const TABLE: [Row; 23] = {
     use Happened::{No, Unknown};
     use Reason::*;
     use tonic::Code;
@@ -354,6 +356,15 @@ pub const TABLE: [Row; 22] = {
             "a bug, or an invalid response",
             "report the error, with the node's log",
         ),
+        row(
+            SinceRequired,
+            "SINCE_REQUIRED",
+            Code::FailedPrecondition,
+            No,
+            2,
+            "a write over HTTP has an Idempotency-Key, but no token for its keys",
+            "send it again with the header RushKV-Since from this response",
+        ),
     ]
 };
 
@@ -375,6 +386,7 @@ impl Reason {
             ClusterRefused => StatusCode::CONFLICT,
             SnapshotExpired => StatusCode::GONE,
             PreconditionFailed => StatusCode::PRECONDITION_FAILED,
+            SinceRequired => StatusCode::PRECONDITION_REQUIRED,
             TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Overloaded => StatusCode::TOO_MANY_REQUESTS,
             OutcomeUnknown | RequestForgotten | Internal => StatusCode::INTERNAL_SERVER_ERROR,

@@ -14,6 +14,8 @@ impl Reason {
             | DiskLow | QuotaExceeded | ShuttingDown | DeadlineExceeded | OutcomeUnknown
             | RequestForgotten | SnapshotExpired | ReplicaCorrupted | PartitionHalted | Unimplemented
             | Internal => FIRST_VERSION,
+            // Only clients get this one.
+            SinceRequired => FIRST_VERSION,
         }
     }
 }

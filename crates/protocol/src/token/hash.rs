@@ -79,6 +79,12 @@ pub fn bind_request_id(id: &[u8; 16], user: &str) -> [u8; 16] {
     std::array::from_fn(|at| hash[at])
 }
 
+/// Returns the request id for the text that an HTTP client has chosen.
+pub fn request_id_of(idempotency_key: &[u8]) -> [u8; 16] {
+    let hash = Sha256::digest(idempotency_key);
+    std::array::from_fn(|at| hash[at])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
