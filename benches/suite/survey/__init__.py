@@ -7,7 +7,8 @@ row says otherwise. A wrong result ends the run. The stores take turns in ROUNDS
 operation if that takes longer. SCALE (1) multiplies the numbers of keys and watchers.
 
 RUSHKV_BIN is the directory with the programs. BEFORE names that of another build to compare with. PARTITIONS adds a cluster with that
-many partitions for each build. Without ETCD, etcd is left out.
+many partitions for each build. Without ETCD, etcd is left out. The rows of the command line also stand for the Rust library, which
+it uses. Those of the other libraries need their toolchains.
 
 A ROW can be a pattern, such as 'delete*'. By default, all rows run, except for the last one:
 

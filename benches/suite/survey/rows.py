@@ -1,13 +1,14 @@
 """The rows of the survey."""
 
 import dataclasses
+import functools
 import statistics
 import time
 from collections.abc import Callable
 
 from harness import Failed
 
-from . import operations
+from . import libraries, operations
 from .cluster import Cluster
 from .settings import FEW, LARGE, MANY, SAMPLE_SECONDS, SOME, WATCHERS, Records
 
@@ -56,6 +57,20 @@ def in_sizes(
     return {name: timed(title, operation, records, preload) for name, records in sizes.items()}
 
 
+def of_library(name: str, language: str) -> dict[str, Row]:
+    """The rows for a library, beside the usual one for etcd in its language."""
+    return {
+        f"{name}-{workload}{suffix}": Row(
+            f"{language}: {workload}{title}",
+            SOME,
+            functools.partial(libraries.sample, language, workload, callers, SOME),
+            is_rate=True,
+        )
+        for workload in ("get", "put")
+        for callers, suffix, title in ((1, "", ""), (64, "-64", ", 64 callers"))
+    }
+
+
 ROWS = {
     "list": generated("list a prefix of 10 keys", "list", MANY),
     "list-64": generated("list a prefix of 10 keys", "list", MANY, threads=64),
@@ -82,6 +97,9 @@ ROWS = {
     "http-put": generated("put", "put", SOME, http=True),
     "http-list": generated("list a prefix of 10 keys", "list", SOME, http=True),
     "http-count": generated(f"count {SOME}", "count", SOME, http=True),
+    **of_library("python", "Python"),
+    **of_library("node", "Node.js"),
+    **of_library("java", "Java"),
     "cli-get": timed("CLI: get", operations.get, FEW),
     "cli-put": timed("CLI: put", operations.put, FEW),
     **in_sizes("export", "CLI: export {}", operations.export),
