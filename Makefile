@@ -126,7 +126,7 @@ test-generated: ## check that the generated gRPC code matches proto/
 test-all: test-generated ## run the quick and the slow tests: all that need only the toolchain
 	@CARGO=$(CARGO) tests/run -- --quiet --test-threads=$(THREADS)
 
-test-clients: ## build and test the client libraries (needs Python and Go); QUICK=1 leaves out the long tests
+test-clients: ## build and test the client libraries (needs Python, Go, Node.js, and Java with Maven); QUICK=1 leaves out the long tests
 	@CACHE=$(CACHE) CARGO=$(CARGO) QUICK=$(QUICK) clients/test
 
 test-etcd: ## test the gateway for etcd's API on the server of make run (needs Go or micromamba)
@@ -165,7 +165,8 @@ lint-go: ## check the formatting and the dependencies of all Go modules, and lin
 
 lint-new: ## lint and type-check the new files of the console and the gateway (needs Node.js, and Go or micromamba)
 	MYPYPATH=tests:benches tests/with-python mypy --strict --allow-untyped-calls --follow-imports=silent --cache-dir=target/mypy \
-		--explicit-package-bases tests/lint/new_files.py benches/suite/batches.py benches/suite/writes.py benches/suite/survey
+		--explicit-package-bases tests/lint/new_files.py benches/suite/batches.py benches/suite/writes.py benches/suite/survey \
+		benches/libraries/python/sample.py
 	CACHE=$(CACHE) PYTHONPATH=tests tests/with-python python tests/lint/new_files.py
 
 deny: $(CARGO_DENY) ## check licences, origins and known vulnerabilities of all dependencies

@@ -26,7 +26,7 @@ jobs:
         # The upgrade test builds the previous release.
         with: { persist-credentials: false, fetch-depth: 0 }
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
-        with: { environment-name: ci, create-args: python=3.15 nodejs=26 }
+        with: { environment-name: ci, create-args: python=3.15 nodejs=26 openjdk=25 maven }
       - run: echo "$MAMBA_ROOT_PREFIX/envs/ci/bin" >> "$GITHUB_PATH"
       - run: .github/install-rust
       - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
@@ -67,7 +67,7 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
-        with: { environment-name: ci, create-args: python=3.15 nodejs=26 }
+        with: { environment-name: ci, create-args: python=3.15 nodejs=26 openjdk=25 maven }
       - run: echo "$MAMBA_ROOT_PREFIX/envs/ci/bin" >> "$GITHUB_PATH"
       - run: .github/install-rust
       - name: Check that the tag is the version

@@ -2,7 +2,7 @@ import functools
 
 import pytest
 
-from harness.driver import DRIVERS, Driver
+from harness.driver import ALL_DRIVERS, Driver
 
 
 @pytest.fixture
@@ -20,7 +20,7 @@ def start_driver():
 
 
 # The Python library binds the Rust client, so the quick tests cover that, too.
-@pytest.fixture(params=[pytest.param(name, marks=[pytest.mark.slow] if name == "rust" else []) for name in DRIVERS])
+@pytest.fixture(params=[pytest.param(name, marks=[pytest.mark.slow] if name == "rust" else []) for name in ALL_DRIVERS])
 def connect(request, start_driver):
     """Return a function that starts a client of the library under test."""
     return functools.partial(start_driver, request.param)

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from harness import WAIT_MAX, SecuredCluster, poll
-from harness.driver import DRIVERS, Driver, Failure
+from harness.driver import ALL_DRIVERS, Driver, Failure
 
 
 class Workload:
@@ -136,7 +136,7 @@ def has_all_nodes(client: Driver) -> bool:
 
 def test_each_node_hangs_in_turn_twice(cluster: SecuredCluster, start_driver: Callable[..., Driver]) -> None:
     # All libraries share the hangs, which take most of the time.
-    clients = [(start_driver(library, cluster.url), timeout) for library in DRIVERS for timeout in (0.25, WAIT_MAX)]
+    clients = [(start_driver(library, cluster.url), timeout) for library in ALL_DRIVERS for timeout in (0.25, WAIT_MAX)]
     for turn in range(6):
         tag = cluster.key_led_by(turn % 3)
         for client, _ in clients:

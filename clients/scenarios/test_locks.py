@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from harness import SLACK, WAIT_MAX, freeze, poll
-from harness.driver import DRIVERS, outcome_of
+from harness.driver import ALL_DRIVERS, outcome_of
 
 # A time to live that no test waits for.
 LONG = 3600
@@ -141,7 +141,7 @@ def test_all_libraries_and_the_tool_take_turns(shared, start_driver, key, tmp_pa
     # Only one can create this directory. The file lists the holders.
     critical_section, log = tmp_path / "held", tmp_path / "log"
     log.touch()
-    contenders, turns = [*DRIVERS, "tool"], 10
+    contenders, turns = [*ALL_DRIVERS, "tool"], 10
 
     def hold_with_tool():
         shared.cli(

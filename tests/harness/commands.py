@@ -69,8 +69,10 @@ GIVEN_OUT = set()
 def free_port():
     """Return a free TCP port on loopback, below the range for outgoing connections. Each port is returned only once,
     since the caller may not listen on it yet."""
+    # The processes of pytest-xdist have different ports.
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     for _ in range(100):
-        port = random.randrange(10_000, 30_000)
+        port = random.randrange(10_000 + worker, 30_000, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
         if port in GIVEN_OUT:
             continue
         with socket.socket() as probe, contextlib.suppress(OSError):

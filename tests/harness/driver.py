@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import shutil
 import subprocess
 import sys
 import threading
@@ -15,6 +16,12 @@ DRIVERS = {
     "python": [sys.executable, REPO / "clients/python/tests/scenario_driver.py"],
     "go": [os.environ.get("RUSHKV_GO_DRIVER", REPO / "target/clients/go-driver")],
 }
+# These libraries use HTTP, and leave routing to the nodes. Only the shared scenarios have them.
+HTTP_DRIVERS = {
+    "node": [shutil.which("node") or "node", REPO / "clients/node/tests/driver.ts"],
+    "java": [REPO / "clients/java/run-driver"],
+}
+ALL_DRIVERS = DRIVERS | HTTP_DRIVERS
 
 
 class Failure(Exception):
@@ -27,10 +34,10 @@ class Driver:
     """One client in a process of its own. Any thread can use it. With a `release`, it has the library of that one."""
 
     def __init__(self, library, url, release=None, **variables):
-        if not release and not os.path.exists(DRIVERS[library][0]):
-            raise Failed(f"{DRIVERS[library][0]} does not exist; run make test-clients QUICK=1")
+        if not release and not os.path.exists(ALL_DRIVERS[library][0]):
+            raise Failed(f"{ALL_DRIVERS[library][0]} does not exist; run make test-clients QUICK=1")
         env = {**os.environ, "RUSHKV_URL": url, **variables}
-        command = release.driver(library) if release else DRIVERS[library]
+        command = release.driver(library) if release else ALL_DRIVERS[library]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env)
         self.numbers, self.waiting, self.writing = itertools.count(), {}, threading.Lock()
         threading.Thread(target=self.read, daemon=True).start()

@@ -68,7 +68,8 @@ class Target:
 
 
 X86, ARM = Target("x86_64", "amd64", "linux-64"), Target("aarch64", "arm64", "linux-aarch64")
-FILES = {*X86.names, *ARM.names, CHART, LICENCES, *BILLS}
+LIBRARIES = [f"rushkv-node-{VERSION}.tgz", f"rushkv-{VERSION}-maven.tar.gz"]
+FILES = {*X86.names, *ARM.names, *LIBRARIES, CHART, LICENCES, *BILLS}
 
 
 @pytest.fixture(params=[X86, ARM], ids=lambda target: target.processor)
