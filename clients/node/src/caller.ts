@@ -12,8 +12,9 @@ import {
   unavailable,
   unknown,
 } from "./errors.ts";
-import { type Link, type Message, type Progress, problemOf, type Response } from "./link.ts";
+import { isFromNode, type Link, type Message, type Progress, problemOf, type Response } from "./link.ts";
 import { Nodes } from "./nodes.ts";
+import { Queue } from "./queue.ts";
 import { checkTimeout, type Logger, type Settings } from "./settings.ts";
 import { backoff, LATE, sleep, within } from "./time.ts";
 
@@ -28,8 +29,6 @@ const LAST_ATTEMPT_MIN = 50;
 const PAUSE_MAX = 800;
 /** A leader that has restarted since a token was issued can't resolve a write with it. */
 const SINCE_AGE_MAX = 10_000;
-/** Further calls wait here, where they can still fail without an effect. */
-const IN_FLIGHT_MAX = 256;
 
 export interface CallOptions {
   /** The limit for the call in milliseconds, including its retries. */
@@ -41,6 +40,8 @@ export interface CallOptions {
 export interface Options extends CallOptions {
   /** A write in doubt is repeated beyond its timeout while this returns true. */
   persists?: () => boolean;
+  /** A burst of other calls must not cost a lock. */
+  skipsQueue?: boolean;
 }
 
 export interface Request {
@@ -61,6 +62,8 @@ interface Attempts {
   doubt: RushKVError | undefined;
 }
 
+type Read<T> = (response: Response, isInDoubt: boolean) => T;
+
 interface Attempt extends Progress {
   link?: Link;
 }
@@ -71,8 +74,7 @@ export class Caller {
   readonly logger: Logger;
   #since: { token: string; cluster: string | undefined; at: number } | undefined;
   #retryLoggedAt = Number.NEGATIVE_INFINITY;
-  #inFlight = 0;
-  readonly #waiting = new Set<() => void>();
+  readonly #queue = new Queue();
 
   constructor(settings: Settings) {
     this.nodes = new Nodes(settings);
@@ -84,11 +86,19 @@ export class Caller {
    * `read` gets each response that is no error, and whether an earlier attempt may have happened. It may change the request, and
    * throw an error to have it repeated.
    */
-  async call<T>(request: Request, options: Options, read: (response: Response, isInDoubt: boolean) => T): Promise<T> {
-    const { signal } = options;
-    signal?.throwIfAborted();
+  async call<T>(request: Request, options: Options, read: Read<T>): Promise<T> {
+    options.signal?.throwIfAborted();
     const timeout = checkTimeout(options.timeout ?? this.timeout);
-    let deadline = performance.now() + timeout;
+    const deadline = performance.now() + timeout;
+    const repeat = (): Promise<T> => this.#repeat(request, { ...options, timeout }, deadline, read);
+    // A write that starts just before its deadline would end in doubt.
+    const patience = timeout - Math.min(timeout / 2, ATTEMPT_FIRST_MAX / 2);
+    return options.skipsQueue ? repeat() : this.#queue.run(patience, options.signal, repeat);
+  }
+
+  async #repeat<T>(request: Request, options: Options & { timeout: number }, end: number, read: Read<T>): Promise<T> {
+    const { signal, timeout } = options;
+    let deadline = end;
     let limit = Math.min(Math.max(timeout / 3, ATTEMPT_MIN), ATTEMPT_FIRST_MAX);
     let last: RushKVError | undefined;
     const id = request.effect === "write" ? randomUUID() : undefined;
@@ -122,13 +132,13 @@ export class Caller {
       if (answered && attempt.link && isTemporary(answered)) this.nodes.report(attempt.link, answered);
       last = answered ?? last ?? unavailable(`the cluster has not responded within ${timeout} ms`);
 
-      const needsToken = ["SINCE_REQUIRED", "REQUEST_FORGOTTEN"].includes(last.reason);
-      const pause = needsToken && failures < 3 ? 0 : backoff(failures, PAUSE_MAX);
+      const isForToken = needsToken(last);
+      const pause = isForToken && failures < 3 ? 0 : backoff(failures, PAUSE_MAX);
       if (attempts.doubt && options.persists?.()) deadline = Math.max(deadline, performance.now() + pause + 2 * limit);
       const spare =
-        deadline - performance.now() - (last.metadata.locked ? ATTEMPT_MIN : needsToken ? 0 : LAST_ATTEMPT_MIN);
-      const isFinal = answered ? !this.mayRetry(answered) || (needsToken && attempts.doubt) : outcome !== LATE;
-      if (!isFinal && spare > 0 && !needsToken) this.#logRetry(last);
+        deadline - performance.now() - (last.metadata.locked ? ATTEMPT_MIN : isForToken ? 0 : LAST_ATTEMPT_MIN);
+      const isFinal = answered ? !this.mayRetry(answered) || (isForToken && attempts.doubt) : outcome !== LATE;
+      if (!isFinal && spare > 0 && !isForToken) this.#logRetry(last);
       if (!isFinal && spare > 0 && pause > 0) await sleep(Math.min(pause, spare), signal);
       if (isFinal || spare <= 0 || signal?.aborted) {
         const cause = signal?.aborted ? signal.reason : outcome === LATE ? last : outcome.error;
@@ -149,7 +159,7 @@ export class Caller {
       });
     } catch (error) {
       if (isTemporary(error)) this.nodes.report(link, error);
-      throw error;
+      throw finalError(undefined, error);
     }
   }
 
@@ -180,39 +190,31 @@ export class Caller {
       this.nodes.pick();
       await this.nodes.discover();
     }
-    if (this.#inFlight < IN_FLIGHT_MAX) this.#inFlight++;
-    else await new Promise<void>((resolve) => this.#waiting.add(resolve));
-    try {
-      if (attempt.isAbandoned) throw unavailable("the call has ended");
-      if (!attempts.doubt) {
-        attempts.cluster = this.nodes.identity?.cluster_id;
-        attempts.since = attempts.id && this.#recentSince(attempts.cluster);
-      }
-      const ms = Math.ceil(Math.max(1, Math.min(limit, deadline - performance.now())));
-      const message = this.#message(
-        request,
-        `${request.path}${request.path.includes("?") ? "&" : "?"}timeout=${ms}ms`,
-        attempts.cluster,
-      );
-      if (attempts.id) message.headers["idempotency-key"] = attempts.id;
-      if (attempts.since) message.headers["rushkv-since"] = attempts.since;
-      attempt.link = this.nodes.pick();
-      const response = await attempt.link.exchange(message, ms + RESPONSE_MARGIN, attempt);
-
-      const token = response.headers["rushkv-since"];
-      if (typeof token === "string") this.#since = { token, cluster: attempts.cluster, at: performance.now() };
-      if (response.status >= 300) {
-        const error = problemOf(response.status, response.body.toString());
-        if (error.reason !== "NOT_FOUND") throw error;
-      }
-      this.nodes.markUp(attempt.link);
-      this.nodes.credentials.accepted();
-      return response;
-    } finally {
-      const [next] = this.#waiting;
-      if (next && this.#waiting.delete(next)) next();
-      else this.#inFlight--;
+    if (attempt.isAbandoned) throw unavailable("the call has ended");
+    if (!attempts.doubt) {
+      attempts.cluster = this.nodes.identity?.cluster_id;
+      attempts.since = attempts.id && this.#recentSince(attempts.cluster);
     }
+    const ms = Math.ceil(Math.max(1, Math.min(limit, deadline - performance.now())));
+    const message = this.#message(
+      request,
+      `${request.path}${request.path.includes("?") ? "&" : "?"}timeout=${ms}ms`,
+      attempts.cluster,
+    );
+    if (attempts.id) message.headers["idempotency-key"] = attempts.id;
+    if (attempts.since) message.headers["rushkv-since"] = attempts.since;
+    attempt.link = this.nodes.pick();
+    const response = await attempt.link.exchange(message, ms + RESPONSE_MARGIN, attempt);
+
+    const token = response.headers["rushkv-since"];
+    if (typeof token === "string") this.#since = { token, cluster: attempts.cluster, at: performance.now() };
+    if (response.status >= 300 || !isFromNode(response.headers)) {
+      const error = problemOf(response.status, response.body.toString());
+      if (error.reason !== "NOT_FOUND") throw error;
+    }
+    this.nodes.markUp(attempt.link);
+    this.nodes.credentials.accepted();
+    return response;
   }
 
   #recentSince(cluster: string | undefined): string | undefined {
@@ -236,5 +238,11 @@ export class Caller {
 
 function finalError(doubt: RushKVError | undefined, cause: unknown): unknown {
   if (doubt) return unknown(`the write may have happened: ${doubt.message}`, cause);
+  if (cause instanceof RushKVError && needsToken(cause))
+    return unavailable("the time was over before the write could begin");
   return cause instanceof OutcomeUnknownError ? unavailable(cause.message) : cause;
+}
+
+function needsToken({ reason }: RushKVError): boolean {
+  return reason === "SINCE_REQUIRED" || reason === "REQUEST_FORGOTTEN";
 }

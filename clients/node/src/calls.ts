@@ -16,6 +16,7 @@ import {
   bytesIn,
   bytesOf,
   type Condition,
+  checkFields,
   checkKey,
   conditionToJson,
   type Entry,
@@ -214,9 +215,11 @@ export async function batch(caller: Caller, writes: readonly Write[], options: C
 }
 
 export async function txn(caller: Caller, transaction: Txn, options: CallOptions): Promise<TxnResult> {
-  const { when = [], run = [], otherwise = [], ...unknownFields } = transaction;
-  // Misspelled conditions would make the writes unconditional.
-  for (const name in unknownFields) throw invalid(`a transaction has no field ${name}; use when, run and otherwise`);
+  const {
+    when = [],
+    run = [],
+    otherwise = [],
+  } = checkFields("a transaction", transaction, ["when", "run", "otherwise"]);
   const onlyReads = [...run, ...otherwise].every(({ kind }) => kind === "get" || kind === "scan");
   const message = {
     conditions: when.map(conditionToJson),

@@ -26,6 +26,7 @@ import {
   type ScanOptions,
   type Value,
   type Write,
+  writeOf,
 } from "./wire.ts";
 
 /** This outlasts the failure of a node. */
@@ -112,7 +113,7 @@ export class Client implements AsyncDisposable {
   }
 
   put(key: string, value: Value, options: PutOptions & CallOptions = {}): Promise<Pick<Outcome, "etag" | "revision">> {
-    return this.#write({ ...options, kind: "put", key, value }, options).then(({ etag, revision }) => ({
+    return this.#write({ kind: "put", key, value }, options).then(({ etag, revision }) => ({
       etag,
       revision,
     }));
@@ -120,22 +121,22 @@ export class Client implements AsyncDisposable {
 
   /** Returns whether the key existed. */
   async delete(key: string, options: Precondition & CallOptions = {}): Promise<boolean> {
-    return (await this.#write({ ...options, kind: "delete", key }, options)).existed;
+    return (await this.#write({ kind: "delete", key }, options)).existed;
   }
 
   /** Adds to a counter, which is decimal text, and returns the sum. A missing key counts as 0. */
   async add(key: string, delta: number | bigint = 1, options: AddOptions & CallOptions = {}): Promise<bigint> {
-    return (await this.#write({ ...options, kind: "add", key, delta }, options)).sum;
+    return (await this.#write({ kind: "add", key, delta }, options)).sum;
   }
 
   /** Makes a key expire after `ttl`, and returns whether it exists. */
   async touch(key: string, ttl: number, options: Precondition & CallOptions = {}): Promise<boolean> {
-    return (await this.#write({ ...options, kind: "touch", key, ttl }, options)).existed;
+    return (await this.#write({ kind: "touch", key, ttl }, options)).existed;
   }
 
   /** Removes the time to live of a key, and returns whether it exists. */
   async persist(key: string, options: Precondition & CallOptions = {}): Promise<boolean> {
-    return (await this.#write({ ...options, kind: "persist", key }, options)).existed;
+    return (await this.#write({ kind: "persist", key }, options)).existed;
   }
 
   /** Makes up to 4,096 writes. They are not all or nothing: if only some fail, the error is a `BatchError`. */
@@ -255,7 +256,7 @@ export class Client implements AsyncDisposable {
   }
 
   #write(write: Write, options: CallOptions): Promise<Outcome> {
-    return this.#observe(write.kind, write.key, () => calls.write(this.#caller, write, options));
+    return this.#observe(write.kind, write.key, () => calls.write(this.#caller, writeOf(write, options), options));
   }
 
   /** Throws if the call is cancelled already. */

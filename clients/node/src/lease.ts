@@ -11,6 +11,7 @@ import {
   LockLostError,
   OutcomeUnknownError,
   RushKVError,
+  unavailable,
   unknown,
 } from "./errors.ts";
 import { follow, type Update } from "./feed.ts";
@@ -123,6 +124,7 @@ export class Lease {
   }
 
   async #confirm(own: Own, timeout: number): Promise<Own> {
+    const { key, ttl } = this.terms;
     const total = stopwatch();
     for (let slow = 0; slow < SLOW_RENEWALS_MAX;) {
       const age = stopwatch();
@@ -131,10 +133,12 @@ export class Lease {
         if (this.#extendIfRecent(age)) return own;
         slow++;
       } catch (error) {
+        // This does not mean that someone else has the key.
+        if (error instanceof ConditionFailedError)
+          throw unavailable(`${key} was gone before its first renewal; is its ttl of ${ttl} ms too short?`);
         if (!isTemporary(error) || !this.#matters(total)) throw error;
       }
     }
-    const { key, ttl } = this.terms;
     throw new RushKVError(
       "CLUSTER_REFUSED",
       `renewing ${key} takes more than a third of its ${ttl} ms; choose a longer ttl`,
@@ -240,7 +244,9 @@ export class Lease {
     // The end is 1 % early, because the clock of the leader may run a little faster.
     const left = 0.99 * ttl - this.#period.age();
     if (left > 0 && !this.isGone) return left;
-    const why = this.isGone ? "it was deleted or overwritten, or has expired" : "no renewal succeeded in time";
+    const why = this.isGone
+      ? "it was deleted or overwritten, or has expired"
+      : `no renewal succeeded within its ttl of ${ttl} ms`;
     const loss = new LockLostError("LOST", `${kind} was lost: ${key}: ${why}`);
     this.losses++;
     this.#period.end.abort(loss);
@@ -250,7 +256,7 @@ export class Lease {
 
   #touch({ etag }: Own, timeout: number, signal?: AbortSignal): Promise<Outcome> {
     const { key, ttl } = this.terms;
-    return calls.write(this.#caller, { kind: "touch", key, ttl, ifEtag: etag }, { timeout, signal });
+    return calls.write(this.#caller, { kind: "touch", key, ttl, ifEtag: etag }, { timeout, signal, skipsQueue: true });
   }
 
   /** Keeps trying for as long as others would have to wait for the key to expire. */

@@ -200,6 +200,11 @@ export class Link {
   }
 }
 
+/** A proxy or another server may answer with 200, too. Each response of a node has this header. */
+export function isFromNode(headers: http2.IncomingHttpHeaders): boolean {
+  return headers["cache-control"] === "no-store, no-transform";
+}
+
 /** Returns the error in a response. One that is not from a node leaves the outcome of a write open. */
 export function problemOf(status: number, text: string): RushKVError {
   try {

@@ -89,7 +89,7 @@ export class Nodes {
       // A refusal from a node says more than an address without one.
       throw (
         errors.find((error) => error.happened === "no" && !(error instanceof UnavailableError)) ??
-        unavailable(errors[0].message)
+        unavailable(`${errors[0].message}; ${this.#hint()}`)
       );
     });
     await within(Promise.allSettled(asked), DISCOVERY_GRACE);
@@ -100,6 +100,14 @@ export class Nodes {
     this.#links = this.#links.toSorted((a, b) => Number(found.has(b)) - Number(found.has(a)));
     for (const [link, identity] of found) this.#learn(link, identity);
     if (!this.isClosed) this.#refresher = setInterval(() => void this.#probe(this.pick()), REFRESH_INTERVAL).unref();
+  }
+
+  /** Says what to check if no node has ever answered. */
+  #hint(): string {
+    const { trust } = this.#settings;
+    if (!trust) return "check that a node runs there; if it has TLS, use the URL that rushkvctl user add prints";
+    if (trust.hash || trust.certificates) return "check that a node runs there, and that the URL is from its cluster";
+    return "for a node with TLS, add ?ca=HASH to the URL, or name a CA file; without TLS, use HOST:PORT instead of a URL";
   }
 
   async #identify(link: Link): Promise<Identity> {

@@ -64,8 +64,24 @@ export function settingsOf(url: string | undefined, options: ConnectOptions): Se
     if (!target.trust) throw invalid("a token needs TLS; connect with the URL that rushkvctl user add prints");
     target.token = readToken(tokenFile);
   }
-  const logger = options.logger ?? { info: () => {}, warn: (message) => console.warn(`rushkv: ${message}`) };
+  const logger = options.logger ? contained(options.logger) : CONSOLE;
   return { ...target, tokenFile, logger, timeout: checkTimeout(options.timeout ?? 5000) };
+}
+
+const CONSOLE: Logger = { info: () => {}, warn: (message) => console.warn(`rushkv: ${message}`) };
+
+/** The log is only used in an outage, when an error of the logger would hide the real one. */
+function contained(logger: Logger): Logger {
+  const writer =
+    (level: keyof Logger) =>
+    (message: string): void => {
+      try {
+        logger[level](message);
+      } catch {
+        CONSOLE[level](message);
+      }
+    };
+  return { info: writer("info"), warn: writer("warn") };
 }
 
 export function checkTimeout(timeout: number): number {

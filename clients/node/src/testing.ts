@@ -23,7 +23,7 @@ export interface TestNode extends AsyncDisposable {
 }
 
 /**
- * Starts an empty node without TLS, on a free port of 127.0.0.1. The server is the program `rushkv` in `$RUSHKV_BIN`, or else in
+ * Starts an empty node without TLS, on a free port of 127.0.0.1. The server is the program `rushkv` in the directory `$RUSHKV_BIN`, or else in
  * `$PATH`. It reads no configuration of this machine.
  *
  * @param settings Such as `"storage.engine=sled"`.
@@ -61,7 +61,7 @@ export async function startNode(...settings: string[]): Promise<TestNode> {
     if (url && log.includes('"message":"ready')) return { url, close, [Symbol.asyncDispose]: close };
   }
   await close();
-  throw new Error(`the node has not started; is rushkv in $PATH or $RUSHKV_BIN?\n${log}`);
+  throw new Error(`the node has not started; is rushkv in $PATH, or in the directory $RUSHKV_BIN?\n${log}`);
 }
 
 function addressIn(log: string): string | undefined {

@@ -16,6 +16,7 @@ import {
   type Range,
   type Value,
   type Write,
+  writeOf,
 } from "./wire.ts";
 
 /**
@@ -123,29 +124,29 @@ export class Transaction {
   }
 
   put(key: string, value: Value, options: PutOptions = {}): void {
-    this.#write({ ...options, kind: "put", key, value: bytesOf(value) });
+    this.#write({ kind: "put", key, value: bytesOf(value) }, options);
   }
 
   delete(key: string, options: Precondition = {}): void {
-    this.#write({ ...options, kind: "delete", key });
+    this.#write({ kind: "delete", key }, options);
   }
 
   /** This does not read the counter, so it causes no conflict. */
   add(key: string, delta: number | bigint = 1, options: AddOptions = {}): void {
-    this.#write({ ...options, kind: "add", key, delta });
+    this.#write({ kind: "add", key, delta }, options);
   }
 
   touch(key: string, ttl: number, options: Precondition = {}): void {
-    this.#write({ ...options, kind: "touch", key, ttl });
+    this.#write({ kind: "touch", key, ttl }, options);
   }
 
   persist(key: string, options: Precondition = {}): void {
-    this.#write({ ...options, kind: "persist", key });
+    this.#write({ kind: "persist", key }, options);
   }
 
-  #write(write: Write): void {
+  #write(write: Write, options: object): void {
     this.#checkRunning();
-    this.#writes.push(write);
+    this.#writes.push(writeOf(write, options));
   }
 
   #checkRunning(): void {

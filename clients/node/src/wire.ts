@@ -4,6 +4,14 @@ import { invalid } from "./errors.ts";
 
 const KEY_BYTES_MAX = 4096;
 
+/** The fields of all writes, and those of some. */
+const OPTIONS = ["ifAbsent", "ifExists", "ifEtag", "timeout", "signal"];
+const OWN_FIELDS: Record<string, string[]> = {
+  put: ["value", "ttl", "keepTtl"],
+  add: ["delta", "ttl"],
+  touch: ["ttl"],
+};
+
 /** Text is stored as UTF-8. */
 export type Value = string | Uint8Array;
 
@@ -130,16 +138,25 @@ export function checkLimit(limit: number | undefined): number {
   throw invalid(`the limit is ${limit}; use a positive integer, or omit it`);
 }
 
-/** A misspelled field, or a variable that is not set, must not select all keys. */
+/** Without types, a misspelled field would make a write unconditional, or select all keys. */
+export function checkFields<T extends object>(what: string, object: T, allowed: string[]): T {
+  if (Object.prototype.toString.call(object) !== "[object Object]") throw invalid(`pass ${what} as an object`);
+  const other = Object.entries(object).find(([name, value]) => !allowed.includes(name) && value !== undefined);
+  if (other) throw invalid(`${what} has no field ${other[0]}; use ${allowed.join(", ")}`);
+  return object;
+}
+
+/** A variable that is not set must not select all keys. */
 export function keysToJson(keys: Keys): Record<string, string> {
-  if (typeof keys !== "object" || keys === null)
-    throw invalid('pass the keys as an object, such as { prefix: "users/" }');
-  const entries = Object.entries(keys).map(([name, text]): [string, string] => {
-    if (!["key", "prefix", "start", "end"].includes(name))
-      throw invalid(`keys have no field ${name}; use prefix, or start and end`);
-    return [name, name === "key" ? checkKey(text) : checkText(name, text)];
-  });
-  return Object.fromEntries(entries);
+  const entries = Object.entries(checkFields("a range", keys, ["key", "prefix", "start", "end"]));
+  return Object.fromEntries(
+    entries.map(([name, text]) => [name, name === "key" ? checkKey(text) : checkText(name, text)]),
+  );
+}
+
+/** Combines the arguments of a method with its options. */
+export function writeOf(write: Write, options: object): Write {
+  return { ...checkFields("a write's options", options, [...OPTIONS, "ttl", "keepTtl"]), ...write };
 }
 
 function preconditionOf(write: Precondition): object | undefined {
@@ -160,6 +177,12 @@ function checkEtag(etag: string | undefined): string {
 
 /** Returns the name of a write in JSON, and its fields other than the value. */
 export function fieldsOf(write: Write): [name: string, fields: Json] {
+  checkFields(`a write of the kind ${write.kind}`, write, [
+    "kind",
+    "key",
+    ...(OWN_FIELDS[write.kind] ?? []),
+    ...OPTIONS,
+  ]);
   const common = { key: checkKey(write.key), precondition: preconditionOf(write) };
   const ttl = "ttl" in write && write.ttl !== undefined ? checkTtl(write.ttl) : undefined;
   switch (write.kind) {
@@ -202,6 +225,12 @@ export function conditionToJson(condition: Condition): object {
     return { unchanged: { ...keys, count, revision } };
   }
   const key = checkKey(condition.key);
+  if (
+    Object.keys(checkFields("a condition", condition, ["key", "exists", "etag", "value", "createRevision"])).length !==
+    2
+  ) {
+    throw invalid("a condition has a key and exactly one test");
+  }
   if ("etag" in condition) return { key, etag: checkEtag(condition.etag) };
   if ("value" in condition) return { key, value_base64: bytesOf(condition.value).toString("base64") };
   if ("createRevision" in condition) return { key, create_revision: condition.createRevision };

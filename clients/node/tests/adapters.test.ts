@@ -5,8 +5,9 @@ import express from "express";
 import session from "express-session";
 import { afterAll, expect, test } from "vitest";
 import { RushKVStore } from "../src/adapters/express-session.ts";
+import { KeyvRushKV } from "../src/adapters/keyv.ts";
 import { RateLimiterRushKV } from "../src/adapters/rate-limiter.ts";
-import { connect } from "../src/index.ts";
+import { connect, InvalidArgumentError } from "../src/index.ts";
 import { startNode } from "../src/testing.ts";
 
 const node = await startNode();
@@ -72,6 +73,13 @@ test("a session ends at its deadline, although an outage has kept its key", asyn
   expect(await promisify(store.length.bind(store))()).toBe(1);
   await client.put(key, JSON.stringify({ ...JSON.parse(String(await client.get(key))), deadline: Date.now() }));
   expect([await visit(), await promisify(store.all.bind(store))()]).toEqual([{}, {}]);
+});
+
+test("a misplaced client or URL is refused", () => {
+  for (const options of [client, node.url, { url: node.url }, { client: node.url, storeclient: client }] as never[]) {
+    for (const Adapter of [RushKVStore, KeyvRushKV]) expect(() => new Adapter(options)).toThrow(InvalidArgumentError);
+  }
+  expect(() => new RateLimiterRushKV({ client, points: 1, duration: 1 } as never)).toThrow("storeClient");
 });
 
 test("a limiter lets exactly its points through", async () => {

@@ -1,10 +1,13 @@
 /** What the shared scenarios don't cover. */
 
 import { execFile } from "node:child_process";
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
+import { createServer } from "node:http2";
+import type { AddressInfo } from "node:net";
 import { promisify } from "node:util";
 import { afterAll, expect, test } from "vitest";
-import { BatchError, connect, InvalidArgumentError, LockTakenError } from "../src/index.ts";
+import { BatchError, connect, InvalidArgumentError, LockTakenError, UnavailableError } from "../src/index.ts";
 import { lineOf } from "../src/line.ts";
 import { parseTarget } from "../src/settings.ts";
 import { startNode } from "../src/testing.ts";
@@ -65,6 +68,12 @@ test("mistakes that the types would have caught write nothing", async () => {
   for (const call of [
     () => kv.put("kept", "2", { ifEtag: untyped(undefined) }),
     () => kv.put("kept", untyped(2)),
+    () => kv.put("kept", "2", untyped({ ifNotExists: true })),
+    () => kv.put("kept", "2", untyped(1000)),
+    () => kv.batch([untyped({ kind: "put", key: "kept", value: "2", etag: "0".repeat(16) })]),
+    () => kv.transact((tx) => tx.delete("kept", untyped({ ifMatch: "" }))),
+    () => kv.txn({ when: [{ key: "kept", value: "1", exists: false }], run: [{ kind: "delete", key: "kept" }] }),
+    () => kv.count(untyped(Promise.resolve({ prefix: "k" }))),
     () => kv.put("half\uD83D", ""),
     () => kv.add("kept", 2 ** 53),
     () => kv.deleteRange(untyped({ prefix: undefined })),
@@ -88,6 +97,24 @@ test("large reads take several calls", async () => {
     changes++;
   }
   expect(changes).toBe(12);
+});
+
+test("a burst of writes waits for its turn", async () => {
+  const sums = await Promise.all(Array.from({ length: 1000 }, () => kv.add("burst")));
+  expect(new Set(sums).size).toBe(1000);
+});
+
+test("a 200 from another server is no success, whatever the logger does", async () => {
+  await using other = createServer((request, response) =>
+    response.end(request.url.includes("Identify") ? '{"cluster_id":"c"}' : "{}"),
+  );
+  await once(other.listen(0, "127.0.0.1"), "listening");
+  await using client = connect(`127.0.0.1:${(other.address() as AddressInfo).port}`, {
+    timeout: 500,
+    logger: {} as never,
+  });
+  await expect(client.put("a", "1")).rejects.toThrow(UnavailableError);
+  await expect(client.getMany(["a"])).rejects.toThrow(UnavailableError);
 });
 
 test("closing a client releases its locks, and ends its watches", async () => {

@@ -2,6 +2,7 @@
 
 import session, { type SessionData } from "express-session";
 import { type Client, ConditionFailedError, connect } from "../index.ts";
+import { checkOptions } from "./options.ts";
 
 type Callback<T = void> = (error?: unknown, result?: T) => void;
 
@@ -34,8 +35,13 @@ export class RushKVStore extends session.Store {
   /** The sessions that have been in the store. One that is gone was ended, so a request in flight must not bring it back. */
   readonly #known = new WeakMap<object, Known>();
 
-  constructor({ client = connect(), prefix = "sessions/", ttl = 86_400_000 }: RushKVStoreOptions = {}) {
+  constructor(options: RushKVStoreOptions = {}) {
     super();
+    const {
+      client = connect(),
+      prefix = "sessions/",
+      ttl = 86_400_000,
+    } = checkOptions(options, ["client", "prefix", "ttl"]);
     if (!prefix)
       throw new TypeError("the prefix is empty, so clear() would delete all keys; use one such as sessions/");
     this.#client = client;

@@ -2,6 +2,7 @@
 
 import { EventEmitter } from "node:events";
 import { type Client, connect } from "../index.ts";
+import { checkOptions } from "./options.ts";
 
 export interface KeyvRushKVOptions {
   /** By default, one for `$RUSHKV_URL`. The store never closes a client that it was given. */
@@ -23,8 +24,9 @@ export class KeyvRushKV extends EventEmitter {
   readonly #ownsClient: boolean;
   readonly #prefix: string;
 
-  constructor({ client, prefix = "keyv/" }: KeyvRushKVOptions = {}) {
+  constructor(options: KeyvRushKVOptions = {}) {
     super();
+    const { client, prefix = "keyv/" } = checkOptions(options, ["client", "prefix"]);
     this.#client = client ?? connect();
     this.#ownsClient = !client;
     this.#prefix = prefix;

@@ -1,11 +1,11 @@
 /** A store for rate-limiter-flexible. */
 
 import limiters, { type IRateLimiterStoreOptions, type RateLimiterRes } from "rate-limiter-flexible";
-import { type Client, connect, type Entry, type Operation } from "../index.ts";
+import { invalid } from "../errors.ts";
+import type { Client, Entry, Operation } from "../index.ts";
 
 export interface RateLimiterRushKVOptions extends Omit<IRateLimiterStoreOptions, "storeClient"> {
-  /** By default, one for `$RUSHKV_URL`. */
-  storeClient?: Client;
+  storeClient: Client;
 }
 
 interface Counter {
@@ -18,9 +18,10 @@ interface Counter {
 export class RateLimiterRushKV extends limiters.RateLimiterStoreAbstract {
   readonly #client: Client;
 
-  constructor({ storeClient = connect(), ...options }: RateLimiterRushKVOptions) {
-    super({ ...options, storeClient });
-    this.#client = storeClient;
+  constructor(options: RateLimiterRushKVOptions) {
+    super(options);
+    if (typeof options.storeClient?.txn !== "function") throw invalid("pass the client as { storeClient: kv }");
+    this.#client = options.storeClient;
   }
 
   protected _getRateLimiterRes(_key: string, changed: number, { points, ttl }: Counter): RateLimiterRes {

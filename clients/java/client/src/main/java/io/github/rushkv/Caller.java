@@ -129,6 +129,9 @@ final class Caller {
             if (Thread.currentThread().isInterrupted()) {
                 return new Interrupted();
             }
+            if (last.is("SINCE_REQUIRED", "REQUEST_FORGOTTEN")) {
+                return new Unavailable("the time was over before the write could begin", null);
+            }
             return last.mayHaveHappened() ? new Unavailable(last.getMessage(), last.getCause()) : last;
         }
     }
@@ -140,8 +143,22 @@ final class Caller {
     /**
      * {@code read} gets each response that is no error. It may change the body, and throw to have the request repeated.
      */
-    <T> T call(Request request, long timeout, Function<Response, T> read) {
+    <T> T call(Request request, long timeout, boolean skipsQueue, Function<Response, T> read) {
         long deadline = Time.now() + timeout;
+        if (skipsQueue) {
+            return repeat(request, timeout, deadline, read);
+        }
+        // A write that starts just before its deadline would end in doubt.
+        awaitTurn(timeout - Math.min(timeout / 2, ATTEMPT_FIRST_MAX / 2));
+        try {
+            return repeat(request, timeout, deadline, read);
+        } finally {
+            inFlight.release();
+        }
+    }
+
+    private <T> T repeat(Request request, long timeout, long end, Function<Response, T> read) {
+        long deadline = end;
         long limit = Math.clamp(timeout / 3, ATTEMPT_MIN, ATTEMPT_FIRST_MAX);
         request.id = request.effect == Effect.WRITE ? idPrefix + ids.incrementAndGet() : "";
         for (int failures = 0; ; failures++) {
@@ -207,7 +224,7 @@ final class Caller {
             if (error.isTemporary() && !Thread.currentThread().isInterrupted()) {
                 nodes.report(link, error);
             }
-            throw error;
+            throw request.giveUp(error);
         }
     }
 
@@ -218,42 +235,37 @@ final class Caller {
     private Response attempt(Request request, long limit, long deadline) {
         Time.checkInterrupt();
         String cluster = nodes.cluster(deadline - Time.now());
-        acquireSlot(deadline);
-        try {
-            if (!request.isInDoubt()) {
-                Since latest = since;
-                boolean isRecent = latest.cluster().equals(cluster) && Time.now() - latest.at() < SINCE_AGE_MAX;
-                request.since = isRecent && request.effect == Effect.WRITE ? latest.token() : "";
-                request.cluster = cluster;
-            }
-            long left = Math.max(1, deadline - Time.now());
-            String path =
-                    request.path + (request.path.contains("?") ? "&" : "?") + "timeout=" + Math.min(limit, left) + "ms";
-            Link link = nodes.pick();
-            request.link = link;
-            Response response = link.exchange(messageOf(request, path), Math.min(limit + RESPONSE_MARGIN, left));
-
-            if (!response.header("rushkv-since").isEmpty()) {
-                since = new Since(response.header("rushkv-since"), request.cluster, Time.now());
-            }
-            if (response.head().getCode() >= 300
-                    && response.problem() instanceof RushKVException error
-                    && !error.is("NOT_FOUND")) {
-                throw error;
-            }
-            nodes.markUp(link);
-            nodes.credentials.accepted();
-            return response;
-        } finally {
-            inFlight.release();
+        if (!request.isInDoubt()) {
+            Since latest = since;
+            boolean isRecent = latest.cluster().equals(cluster) && Time.now() - latest.at() < SINCE_AGE_MAX;
+            request.since = isRecent && request.effect == Effect.WRITE ? latest.token() : "";
+            request.cluster = cluster;
         }
+        long left = Math.max(1, deadline - Time.now());
+        String path =
+                request.path + (request.path.contains("?") ? "&" : "?") + "timeout=" + Math.min(limit, left) + "ms";
+        Link link = nodes.pick();
+        request.link = link;
+        Response response = link.exchange(messageOf(request, path), Math.min(limit + RESPONSE_MARGIN, left));
+
+        if (!response.header("rushkv-since").isEmpty()) {
+            since = new Since(response.header("rushkv-since"), request.cluster, Time.now());
+        }
+        if ((response.head().getCode() >= 300 || !response.isFromNode())
+                && response.problem() instanceof RushKVException error
+                && !error.is("NOT_FOUND")) {
+            throw error;
+        }
+        nodes.markUp(link);
+        nodes.credentials.accepted();
+        return response;
     }
 
-    private void acquireSlot(long deadline) {
+    private void awaitTurn(long patience) {
         try {
-            if (!inFlight.tryAcquire(deadline - Time.now(), TimeUnit.MILLISECONDS)) {
+            if (!inFlight.tryAcquire(patience, TimeUnit.MILLISECONDS)) {
                 throw new Unavailable(
-                        "the call has waited behind " + IN_FLIGHT_MAX + " others until its timeout", null);
+                        "the call has waited too long behind " + IN_FLIGHT_MAX + " others; make fewer at a time", null);
             }
         } catch (InterruptedException _) {
             throw Time.interrupted();

@@ -31,20 +31,25 @@ import tools.jackson.databind.node.ObjectNode;
  * see them.
  *
  * @param source the fields that say where reads come from
+ * @param skipsQueue a burst of other calls must not cost a lock
  */
-record Calls(Caller caller, long timeout, Map<String, String> source) {
+record Calls(Caller caller, long timeout, Map<String, String> source, boolean skipsQueue) {
     private static final int BATCH_GET_KEYS_MAX = 512;
 
     Calls withTimeout(long millis) {
-        return new Calls(caller, Math.max(1, millis), source);
+        return new Calls(caller, Math.max(1, millis), source, skipsQueue);
     }
 
     Calls withSource(Map<String, String> fields) {
-        return new Calls(caller, timeout, fields);
+        return new Calls(caller, timeout, fields, skipsQueue);
+    }
+
+    Calls skippingQueue() {
+        return new Calls(caller, timeout, source, true);
     }
 
     JsonNode json(String method, String path, Effect effect, JsonNode message) {
-        return caller.call(new Request(method, path, effect, message), timeout, Response::json);
+        return caller.call(new Request(method, path, effect, message), timeout, skipsQueue, Response::json);
     }
 
     private ObjectNode fromSource(ObjectNode message) {
@@ -64,7 +69,7 @@ record Calls(Caller caller, long timeout, Map<String, String> source) {
 
     Optional<Entry> get(String key) {
         String path = "/v1/value" + queryOf(fromSource(Json.object().put("key", Json.checkKey(key))));
-        return caller.call(new Request("GET", path, Effect.READ, new byte[0]), timeout, response -> {
+        return caller.call(new Request("GET", path, Effect.READ, new byte[0]), timeout, skipsQueue, response -> {
             if (response.head().getCode() == 404) {
                 return Optional.empty();
             }
@@ -86,8 +91,8 @@ record Calls(Caller caller, long timeout, Map<String, String> source) {
             ObjectNode message = fromSource(Json.object());
             List<String> next = keys.subList(found.size(), Math.min(keys.size(), found.size() + BATCH_GET_KEYS_MAX));
             next.stream().map(Json::checkKey).forEach(message.putArray("keys")::add);
-            found.addAll(
-                    caller.call(new Request("POST", "/v1/batch-get", Effect.READ, message), timeout, Calls::entriesOf));
+            found.addAll(caller.call(
+                    new Request("POST", "/v1/batch-get", Effect.READ, message), timeout, skipsQueue, Calls::entriesOf));
         }
         return found;
     }
@@ -136,7 +141,7 @@ record Calls(Caller caller, long timeout, Map<String, String> source) {
                     precondition.has("exists") ? "*" : precondition.path("etag").toString());
         }
         request.persists = persists;
-        return caller.call(request, timeout, response -> Outcome.of(response.json()));
+        return caller.call(request, timeout, skipsQueue, response -> Outcome.of(response.json()));
     }
 
     /** The writes to one partition fail together, so those that are repeated are the same request for their leader. */
@@ -148,7 +153,7 @@ record Calls(Caller caller, long timeout, Map<String, String> source) {
         SortedMap<Integer, RushKVException> failures = new TreeMap<>();
         Request request = new Request("POST", "/v1/batch-write", Effect.WRITE, batchOf(pending));
         try {
-            caller.call(request, timeout, response -> {
+            caller.call(request, timeout, skipsQueue, response -> {
                 List<RushKVException> temporary = new ArrayList<>();
                 var results = response.json().path("outcomes").iterator();
                 for (int index : List.copyOf(pending.keySet())) {

@@ -58,7 +58,9 @@ final class Hold {
         }
         end();
         losses++;
-        String why = isGone ? "it was deleted or overwritten, or has expired" : "no renewal succeeded in time";
+        String why = isGone
+                ? "it was deleted or overwritten, or has expired"
+                : "no renewal succeeded within " + terms.ttl() + " ms";
         CompletableFuture<Void> ended = lost;
         Thread.startVirtualThread(() -> {
             if (terms.kind() != Kind.TICKET) {

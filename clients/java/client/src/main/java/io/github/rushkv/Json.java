@@ -7,6 +7,7 @@ import java.time.Duration;
 import java.util.Base64;
 import java.util.HexFormat;
 import java.util.Map;
+import java.util.Objects;
 import java.util.stream.Collectors;
 import tools.jackson.databind.JsonNode;
 import tools.jackson.databind.json.JsonMapper;
@@ -43,7 +44,9 @@ final class Json {
 
     /** A lone surrogate would become a question mark, so two keys could be the same one. */
     static String checkText(String what, String text) {
-        if (text.codePoints().anyMatch(point -> Character.getType(point) == Character.SURROGATE)) {
+        if (Objects.requireNonNull(text, what)
+                .codePoints()
+                .anyMatch(point -> Character.getType(point) == Character.SURROGATE)) {
             throw new InvalidArgument(what + " has half of a surrogate pair; pass valid Unicode");
         }
         return text;

@@ -3,6 +3,7 @@ package io.github.rushkv;
 import io.github.rushkv.Feed.Update;
 import io.github.rushkv.RushKVException.ConditionFailed;
 import io.github.rushkv.RushKVException.OutcomeUnknown;
+import io.github.rushkv.RushKVException.Unavailable;
 import io.github.rushkv.Time.Stopwatch;
 import io.github.rushkv.WatchEvent.Change;
 import java.time.Duration;
@@ -162,6 +163,10 @@ final class Lease {
                     return own;
                 }
                 slow++;
+            } catch (ConditionFailed _) {
+                // This does not mean that someone else has the key.
+                throw new Unavailable(
+                        terms.key() + " was gone before its first renewal; is its time to live too short?", null);
             } catch (RushKVException error) {
                 if (!error.isTemporary() || !matters(total)) {
                     throw error;
@@ -252,7 +257,8 @@ final class Lease {
     }
 
     private void touch(Own own, long timeout) {
-        calls.withTimeout(timeout)
+        calls.skippingQueue()
+                .withTimeout(timeout)
                 .write(Op.touch(terms.key(), Duration.ofMillis(terms.ttl())).ifEtag(own.etag()));
     }
 

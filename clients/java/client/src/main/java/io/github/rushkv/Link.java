@@ -61,7 +61,12 @@ final class Link {
 
         /** An error that is not from a node leaves the outcome of a write open. */
         RushKVException problem() {
-            return header("content-type").equals("application/problem+json") ? RushKVException.of(json()) : foreign();
+            return isFromNode() && json().has("reason") ? RushKVException.of(json()) : foreign();
+        }
+
+        /** A proxy or another server may answer with 200, too. Each response of a node has this header. */
+        boolean isFromNode() {
+            return header("cache-control").equals("no-store, no-transform");
         }
 
         private RushKVException foreign() {

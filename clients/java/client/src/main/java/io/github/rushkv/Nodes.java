@@ -149,12 +149,7 @@ final class Nodes {
                 answers.stream().filter(answer -> answer.identity() != null).toList();
         if (found.isEmpty()) {
             List<RushKVException> errors = answers.stream().map(Answer::error).toList();
-            // A refusal from a node says more than an address without one.
-            throw errors.stream()
-                    .filter(error -> !error.isTemporary())
-                    .findFirst()
-                    .orElseGet(() -> new Unavailable(
-                            errors.getFirst().getMessage(), errors.getFirst().getCause()));
+            throw explain(errors);
         }
         if (found.stream().map(answer -> answer.identity().cluster()).distinct().count() > 1) {
             var list = found.stream()
@@ -175,6 +170,22 @@ final class Nodes {
             }
         });
         return first.identity();
+    }
+
+    /** Returns the error if no node has ever answered. A refusal from a node says more than an address without one. */
+    private RushKVException explain(List<RushKVException> errors) {
+        RushKVException first = errors.stream()
+                .filter(error -> !error.isTemporary())
+                .findFirst()
+                .orElse(errors.getFirst());
+        // That is the only reason for a node to call this request invalid, and its own hint is meant for curl.
+        if (tls == null && first instanceof InvalidArgument) {
+            return new InvalidArgument("the node requires TLS; use the URL that rushkvctl user add prints");
+        }
+        String hint = tls == null
+                ? "check that a node runs there"
+                : "check that a node runs there, and that the URL has its ?ca=HASH; without TLS, use HOST:PORT instead of a URL";
+        return first.isTemporary() ? new Unavailable(first.getMessage() + "; " + hint, first.getCause()) : first;
     }
 
     private List<Answer> askAll() {

@@ -209,6 +209,8 @@ public final class RushKV extends Reads implements AutoCloseable {
         caller.isClosing = true;
         caller.leases.forEach(Lease::giveUp);
         long deadline = Time.now() + calls.timeout();
+        // A task that is being stopped closes its client, too, and the deletions still need the nodes.
+        boolean wasInterrupted = Thread.interrupted();
         for (Lease lease : caller.leases) {
             try {
                 lease.release(deadline - Time.now());
@@ -218,6 +220,9 @@ public final class RushKV extends Reads implements AutoCloseable {
         }
         caller.feeds.forEach(Feed::close);
         caller.nodes.close();
+        if (wasInterrupted) {
+            Thread.currentThread().interrupt();
+        }
     }
 
     private static long checkTimeout(Duration timeout) {
@@ -293,7 +298,7 @@ public final class RushKV extends Reads implements AutoCloseable {
             var nodes = new Nodes(target.addresses(), tls, new Credentials(target.token(), token));
             // Loading the parser takes long enough to use up a short timeout of the first call.
             Json.MAPPER.readTree(Json.MAPPER.writeValueAsBytes(Json.object()));
-            return new RushKV(new Calls(new Caller(nodes), timeout, Map.of()), hook);
+            return new RushKV(new Calls(new Caller(nodes), timeout, Map.of(), false), hook);
         }
 
         /** An explicit address must not get the token of another cluster. */

@@ -7,10 +7,13 @@ import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import com.sun.net.httpserver.HttpServer;
 import io.github.rushkv.RushKVException.BatchFailed;
 import io.github.rushkv.RushKVException.InvalidArgument;
 import io.github.rushkv.testing.TestNode;
 import java.io.IOException;
+import java.net.InetSocketAddress;
+import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
@@ -106,9 +109,29 @@ class RushKVTest {
         other.lock("closed", LockOptions.DEFAULT.withTtl(Duration.ofHours(1)));
         Watch watch = other.watch(Keys.key("unused"));
         assertTrue(kv.tryLock("closed", Duration.ZERO).isEmpty());
+        Thread.currentThread().interrupt();
         other.close();
+        assertTrue(Thread.interrupted());
         assertFalse(watch.iterator().hasNext());
         assertTrue(kv.tryLock("closed", Duration.ZERO).isPresent());
+    }
+
+    @Test
+    void aSuccessFromAnotherServerDoesNotCount() throws IOException {
+        HttpServer other = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 0, "/", exchange -> {
+            byte[] body = "{\"cluster_id\":\"c\"}".getBytes(StandardCharsets.UTF_8);
+            exchange.sendResponseHeaders(200, body.length);
+            exchange.getResponseBody().write(body);
+            exchange.close();
+        });
+        other.start();
+        try (RushKV client =
+                RushKV.connect("127.0.0.1:" + other.getAddress().getPort()).withTimeout(Duration.ofMillis(500))) {
+            assertThrows(RushKVException.Unavailable.class, () -> client.add("a", 1));
+            assertThrows(RushKVException.Unavailable.class, () -> client.getMany(List.of("a")));
+        } finally {
+            other.stop(0);
+        }
     }
 
     @Test

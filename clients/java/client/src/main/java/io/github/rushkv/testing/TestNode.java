@@ -63,7 +63,8 @@ public final class TestNode implements AutoCloseable {
                 }
             }
             keeper.getOutputStream().close();
-            throw new IllegalStateException("the node has not started; is rushkv in $PATH or $RUSHKV_BIN?" + text);
+            throw new IllegalStateException(
+                    "the node has not started; is rushkv in $PATH, or in the directory $RUSHKV_BIN?" + text);
         } catch (IOException error) {
             throw new UncheckedIOException(error);
         }
