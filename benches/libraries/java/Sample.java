@@ -21,7 +21,7 @@ import java.util.function.Function;
 
 final class Sample {
     /** Beside three busy nodes, the compiler of the JVM needs this long. */
-    private static final double WARM_UP_SECONDS = 30;
+    private static final double WARM_UP_SECONDS = 20;
 
     private static final int WARM_UP_CALLERS = 64;
     private static final byte[] VALUE = new byte[100];
