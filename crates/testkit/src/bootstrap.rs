@@ -154,7 +154,7 @@ pub async fn kill_all_during_prepare(engine: Engine, steps: [Option<&str>; 3]) {
 }
 
 /// Bootstraps three nodes. The node that proposes the bootstrap crashes once its proposal is committed. Any of the
-/// nodes may make the proposal.
+/// nodes may make the proposal. If the next leader has not learned of the commit yet, it proposes and crashes, too.
 pub async fn crash_after_proposal(engine: Engine) {
     let (_dir, mut nodes) = new_nodes(3, engine);
     for node in &mut nodes {
@@ -162,18 +162,16 @@ pub async fn crash_after_proposal(engine: Engine) {
         node.start();
     }
     let started = Instant::now();
-    let crashed = loop {
-        match nodes.iter_mut().position(Daemon::has_exited) {
-            Some(at) => break at,
-            None => assert!(
-                started.elapsed() < CRASH_TIMEOUT,
-                "no node proposed the bootstrap:\n{}",
-                logs(&nodes)
-            ),
+    let mut has_crashed = false;
+    // A node logs this text once it is past the crash point.
+    while !has_crashed || !nodes.iter().all(|node| node.log().contains("cluster created")) {
+        if let Some(crashed) = nodes.iter_mut().position(Daemon::has_exited) {
+            restart_after_crash(&mut nodes[crashed], "bootstrap.create-committed");
+            has_crashed = true;
         }
+        assert!(started.elapsed() < 2 * CRASH_TIMEOUT, "the bootstrap has not ended:\n{}", logs(&nodes));
         tokio::time::sleep(Duration::from_millis(10)).await;
-    };
-    restart_after_crash(&mut nodes[crashed], "bootstrap.create-committed");
+    }
     wait_until_one_cluster(&mut nodes, &format!("{engine}: the bootstrap was committed")).await;
 }
 
