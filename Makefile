@@ -242,9 +242,11 @@ release: $(RELEASE_TOOLS) ## build all files of a release into dist/, for x86-64
 	PATH=$(subst $() ,:,$(dir $(RELEASE_TOOLS))):$$PATH CARGO=$(CARGO) packaging/release/build
 
 # Builds the tools from the registry at an exact version. This happens once and takes some minutes for each.
+# They run only briefly, so full optimisation would cost more time than it saves.
+TOOL_PROFILE := --config profile.release.opt-level=1 --config profile.release.lto='"off"' --config profile.release.codegen-units=16
 $(CARGO_ABOUT): FEATURES := --features cli
 $(CARGO_ABOUT) $(CARGO_CYCLONEDX) $(CARGO_DEB) $(CARGO_FUZZ) $(CARGO_GENERATE_RPM): $(CACHE)/tools/%:
-	$(CARGO) install --locked --quiet --root $(dir $(@D)) $(FEATURES) $(shell echo $* | sed 's|-\([0-9.]*\)/.*|@\1|')
+	$(CARGO) install --locked --quiet $(TOOL_PROFILE) --root $(dir $(@D)) $(FEATURES) $(shell echo $* | sed 's|-\([0-9.]*\)/.*|@\1|')
 
 $(CARGO_ZIGBUILD):
 	python3 -m venv $(dir $(@D))
