@@ -15,6 +15,8 @@ import pytest
 
 from harness import REPO, WAIT_MAX, free_port, poll, run
 
+pytestmark = pytest.mark.slow
+
 INSTALL_SECONDS = 900
 
 
