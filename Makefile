@@ -164,7 +164,7 @@ lint-go: ## check the formatting and the dependencies of all Go modules, and lin
 	@CACHE=$(CACHE) QUICK=$(QUICK) clients/go/with-go tests/lint/go
 
 lint-new: ## lint and type-check the new files of the console and the gateway (needs Node.js, and Go or micromamba)
-	MYPYPATH=tests:benches tests/with-python mypy --strict --allow-untyped-calls --follow-imports=silent --cache-dir=target/mypy \
+	MYPYPATH=tests:benches:clients/python/python tests/with-python mypy --strict --allow-untyped-calls --follow-imports=silent --cache-dir=target/mypy \
 		--explicit-package-bases tests/lint/new_files.py benches/suite/batches.py benches/suite/writes.py benches/suite/survey \
 		benches/libraries/python/sample.py
 	CACHE=$(CACHE) PYTHONPATH=tests tests/with-python python tests/lint/new_files.py

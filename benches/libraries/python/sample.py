@@ -11,12 +11,12 @@ from collections.abc import Awaitable, Callable
 
 import aetcd  # type: ignore[import-not-found]
 
-import rushkv  # type: ignore[import-not-found]
+import rushkv.asyncio
 
 WARM_UP_SECONDS = 0.5
 VALUE = os.urandom(100)
 
-type Get = Callable[[bytes], Awaitable[bytes]]
+type Get = Callable[[bytes], Awaitable[bytes | None]]
 type Put = Callable[[bytes, bytes], Awaitable[object]]
 
 
@@ -44,7 +44,7 @@ async def main(name: str, addresses: str, key_file: str, workload: str, callers:
             key = random.choice(keys)
             if workload == "put":
                 await put(key, VALUE)
-            elif len(await get(key)) != len(VALUE):
+            elif len(await get(key) or b"") != len(VALUE):
                 raise ValueError(f"{key!r} has a wrong value")
             operations += 1
         return operations
