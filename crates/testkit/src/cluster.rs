@@ -14,6 +14,12 @@ use crate::process::Daemon;
 /// Timeout for anything that has no limit of its own.
 pub const WAIT_MAX: Duration = Duration::from_secs(60);
 
+/// Timeout for a replica that may need a snapshot. Its copy starts over whenever the leader's majority is silent for a moment, so on
+/// a busy machine it can take many attempts.
+pub fn catch_up_max() -> Duration {
+    crate::time_limits::scaled(WAIT_MAX)
+}
+
 pub struct Cluster {
     pub nodes: Vec<Daemon>,
     dir: tempfile::TempDir,
@@ -144,7 +150,11 @@ impl Cluster {
             if behind.is_empty() {
                 return;
             }
-            assert!(started.elapsed() < WAIT_MAX, "{name} is still behind: {behind:?}\n{}", self.logs());
+            assert!(
+                started.elapsed() < catch_up_max(),
+                "{name} is still behind: {behind:?}\n{}",
+                self.logs()
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }

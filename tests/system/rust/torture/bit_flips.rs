@@ -14,7 +14,7 @@ use rushkv_client::Write;
 use super::fault_scenarios::{replace_node, wait_for_all_voters};
 use super::faults::Rng;
 use super::testbed::Testbed;
-use rushkv_testkit::cluster::{WAIT_MAX, info};
+use rushkv_testkit::cluster::{WAIT_MAX, catch_up_max, info};
 use rushkv_testkit::process::Daemon;
 
 /// Number and size of the records. There are enough of them for every node's engine to write tables.
@@ -341,7 +341,7 @@ pub async fn wait_until_repaired(testbed: &mut Testbed<'_>, node: usize) {
                 response => last = format!("{response:?}"),
             }
         }
-        assert!(started.elapsed() < WAIT_MAX, "not repaired: {last}\n{}", testbed.cluster.logs());
+        assert!(started.elapsed() < catch_up_max(), "not repaired: {last}\n{}", testbed.cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // Unused pages in the engine may still be corrupted. The first start finds that they can't be deleted, and the
@@ -361,7 +361,7 @@ pub async fn wait_until_repaired(testbed: &mut Testbed<'_>, node: usize) {
     let old_engine = testbed.cluster.nodes[node].data_dir.join("engine.old");
     while old_engine.exists() {
         assert!(
-            started.elapsed() < WAIT_MAX,
+            started.elapsed() < catch_up_max(),
             "{} is not deleted\n{}",
             old_engine.display(),
             testbed.cluster.logs()

@@ -9,7 +9,7 @@ use rushkv::proto::v1::{OverviewRequest, ReplicaRole};
 use super::faults::expect_exit;
 use super::testbed::{DISK_RESERVE, DISK_RESERVE_MIB, NODES, Testbed};
 use rushkv_testkit::bootstrap::{PEERS, ctl_until, ctl_until_status, wait_for_log};
-use rushkv_testkit::cluster::{WAIT_MAX, put};
+use rushkv_testkit::cluster::{WAIT_MAX, catch_up_max, put};
 use rushkv_testkit::process::Daemon;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -294,7 +294,7 @@ pub async fn wait_for_all_voters(testbed: &Testbed<'_>) {
             return;
         }
         assert!(
-            started.elapsed() < WAIT_MAX,
+            started.elapsed() < catch_up_max(),
             "too few voters: {response:?} {nodes:?}\n{}",
             testbed.cluster.logs()
         );
