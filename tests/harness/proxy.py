@@ -8,17 +8,36 @@ import time
 from .commands import free_port
 
 
+class Loss:
+    """One period in which responses are lost. It begins with the first response at which `begins` returns true.
+
+    `begins` may wait for a node that restarts, and return after the period is over. With a flag of the proxy, that late
+    result would lose all further responses.
+    """
+
+    def __init__(self, begins=lambda: False):
+        self.begins, self.has_begun = begins, False
+
+    def takes_response(self):
+        if not self.has_begun and self.begins():
+            self.has_begun = True
+        return self.has_begun
+
+
 class Proxy:
     """Forwards TCP connections to a port."""
 
     def __init__(self, target):
         self.port, self.target = free_port(), target
-        self.loses_responses = self.refuses = False
-        self.delay, self.starts_loss = 0, lambda: False
+        self.delay, self.refuses, self.loss = 0, False, Loss()
         self.sockets = []
         self.dropped = set()
         self.listener = socket.create_server(("127.0.0.1", self.port))
         threading.Thread(target=self.accept, daemon=True).start()
+
+    @property
+    def loses_responses(self):
+        return self.loss.has_begun
 
     def accept(self):
         while self.listener.fileno() >= 0:
@@ -41,8 +60,7 @@ class Proxy:
                     continue
                 if is_response:
                     time.sleep(self.delay)
-                    if self.loses_responses or self.starts_loss():
-                        self.loses_responses = True
+                    if self.loss.takes_response():
                         continue
                 sink.sendall(data)
         if source not in self.dropped:
@@ -62,13 +80,12 @@ class Proxy:
     @contextlib.contextmanager
     def losing_responses(self, after=lambda: True):
         """Lose all responses from the first one at which `after` returns true. Requests on open connections still arrive."""
-        self.starts_loss = after
+        self.loss = Loss(after)
         try:
             yield
         finally:
-            self.starts_loss = lambda: False
             self.disconnect()
-            self.loses_responses = False
+            self.loss = Loss()
 
     @contextlib.contextmanager
     def outage(self):
