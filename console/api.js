@@ -63,7 +63,7 @@ export async function read(key) {
 
 export async function write(operation) {
   // The user has not seen the batch, so the path of a field in it would not help.
-  const withoutPath = (error) => Promise.reject(Object.assign(error, { message: error.message.replace(/^operations\[0\]\.\w+\./, "") }));
+  const withoutPath = (error) => Promise.reject(Object.assign(error, { message: error.message.replace(/^operations\[0\]\.\w+\.(ttl: )?/, "") }));
   const [{ error }] = (await call("batch-write", { operations: [operation] }).catch(withoutPath)).outcomes;
   if (error) throw failure(error);
 }

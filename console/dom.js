@@ -66,16 +66,30 @@ export function keep(id, create) {
   return Object.assign(kept.get(id), { isUsed: true }).state;
 }
 
+/** Focuses an element, also one that is no control. */
+export function focusOn(node, options) {
+  if (node.tabIndex < 0) node.tabIndex = -1;
+  node.focus(options);
+}
+
+/** If the focused control is gone, users of the keyboard continue nearby: at the control with `data-resume`, if there is one. */
+function resumeFocus(section) {
+  const area = section?.isConnected ? section : document.querySelector("main");
+  const control = area === section ? section.querySelector("[data-resume]:not(:disabled)") : null;
+  focusOn(control ?? area, { preventScroll: !control?.matches("a") });
+}
+
 export function redraw() {
   if (isScheduled) return;
   isScheduled = true;
   queueMicrotask(() => {
     isScheduled = false;
     for (const entry of kept.values()) entry.isUsed = false;
-    const section = document.activeElement?.closest("section");
+    // A closed dialog has no focus if the button that opened it is disabled by now.
+    const focused = document.querySelector("dialog") ?? document.activeElement;
+    const section = focused?.closest("section");
     patch(document.getElementById("page"), describePage());
-    // If the focused control is gone, users of the keyboard continue nearby.
-    if (section && document.activeElement === document.body) Object.assign(section, { tabIndex: -1 }).focus({ preventScroll: true });
+    if (focused !== document.body && document.activeElement === document.body) resumeFocus(section);
     for (const [id, entry] of kept) if (!entry.isUsed && kept.delete(id)) entry.controller.abort();
   });
 }

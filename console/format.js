@@ -18,6 +18,8 @@ export function shellWords(...words) {
   return words.map((word) => (/^[\w.,:/@+-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`)).join(" ");
 }
 
+export const milliseconds = (ms) => `${number(ms).replaceAll(",", "")} ms`;
+
 export function duration(ms) {
   const units = Object.entries({ d: 86_400_000, h: 3_600_000, min: 60_000 });
   const [unit, length] = units.find(([, length]) => ms >= 2 * length) ?? ["s", 1000];

@@ -14,7 +14,7 @@ export function badge(tone, text) {
   return h(`span.badge.${tone}`, h("span", { "aria-hidden": true }, `${SYMBOLS[tone]} `), text);
 }
 
-export const notice = (tone, ...content) => h(`p.notice.${tone}`, { role: tone === "bad" && "alert" }, content);
+export const notice = (tone, ...content) => h(`p.notice.${tone}`, { role: tone === "bad" ? "alert" : "status" }, content);
 export const placeholder = (title, ...content) => h("div.stack.placeholder", h("h2", title), content);
 export const missing = (right) => h("span.muted", "Needs the right ", h("code", right));
 export const go = (url) => location.assign(url);
@@ -63,7 +63,7 @@ export function limitsOf(right) {
 
 /** The title of a view. Any problem of the cluster stands beside it, on one line, so that nothing below moves. */
 export function heading(title) {
-  const [tone, headline] = session.overview && may("monitor") ? verdict(session.overview) : ["good"];
+  const [tone, headline] = session.overview && !session.error && may("monitor") ? verdict(session.overview) : ["good"];
   const problem = tone !== "good" && h(`a.badge.${tone}`, { href: link("") }, `${SYMBOLS[tone]} ${headline}. See what to do`);
   return h("div.line.grow.heading", h("h1", title), problem);
 }

@@ -65,7 +65,7 @@ function nodeRow(node) {
     known(`${node.bytes_percent} % / ${node.calls_percent} %`),
     known(`${size(node.disk_free_bytes)} of ${size(node.disk_total_bytes)}`),
     known(`${node.program_version}, ${node.engine}`),
-    h("div.line", button(node.state === "NODE_STATE_DRAINED" ? "Undrain" : "Drain"), button("Remove")),
+    h("div.row", button(node.state === "NODE_STATE_DRAINED" ? "Undrain" : "Drain"), button("Remove")),
   ];
 }
 

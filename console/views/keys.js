@@ -6,7 +6,7 @@ import { h, keep, update } from "../dom.js";
 import { count, shellWords, size } from "../format.js";
 import { may, prefixes, session } from "../session.js";
 import { bytesOfKey, command, go, heading, keyInput, keyText, keysLink, limitsOf, loaded, missing, notice, placeholder, submit, typedKey } from "../widgets.js";
-import { newRecord, record } from "./record.js";
+import { newRecord, record, unsavedEdits } from "./record.js";
 
 const PAGE = 50;
 const SCAN_LIMIT = 26;
@@ -96,15 +96,32 @@ export function emptyStore() {
   );
 }
 
-function entry(symbol, label, place, isCurrent) {
-  const attributes = { href: keysLink(place), "aria-current": isCurrent };
+/** Tab stops at only one entry of the tree, so that a page of keys does not stand between a key and its value. */
+function entry(symbol, label, place, { isCurrent, isTabStop = isCurrent } = {}) {
+  const attributes = { href: keysLink(place), "aria-current": isCurrent, tabindex: isTabStop ? 0 : -1, "data-resume": isTabStop };
+  if (place.key) attributes.onclick = revealDetails;
   return h("a", attributes, h("span", { "aria-hidden": true }, symbol), h("span.key", label));
+}
+
+function moveInTree(event) {
+  const links = [...event.currentTarget.querySelectorAll("a")];
+  const at = links.indexOf(event.target);
+  const target = { ArrowUp: at - 1, ArrowDown: at + 1, Home: 0, End: links.length - 1 }[event.key];
+  if (target === undefined || event.altKey || event.ctrlKey || event.metaKey) return;
+  event.preventDefault();
+  links[target]?.focus();
+}
+
+/** In a narrow window, the value is below the tree, where a click would seem to do nothing. The keyboard gets there with Tab. */
+function revealDetails(event) {
+  const [list, details] = event.currentTarget.closest(".browser").children;
+  if (event.detail > 0 && details.offsetTop > list.offsetTop) details.scrollIntoView({ block: "nearest" });
 }
 
 function level(found, { prefix, from, key }, amounts) {
   const item = ({ path, isBranch }) => {
     const label = keyText(path, { start: path === prefix ? 0 : prefix.length, max: LABEL_MAX });
-    const content = isBranch ? entry("▸", label, { prefix: path }) : entry("·", label, { prefix, from, key: path }, path === key);
+    const content = isBranch ? entry("▸", label, { prefix: path }) : entry("·", label, { prefix, from, key: path }, { isCurrent: path === key });
     const amount = amounts?.get(path);
     return h(amount ? "li.counted" : "li", { key: path }, content, amount && h("span.muted", amountText(amount)));
   };
@@ -118,13 +135,18 @@ function level(found, { prefix, from, key }, amounts) {
 }
 
 /** Puts the open level below its ancestors. */
-function tree(prefix, content) {
+function tree(prefix, content, hasCurrentKey) {
+  const open = (path) => ({ isTabStop: !hasCurrentKey && path === prefix });
   for (const part of [...prefix.matchAll(/[^/:]*[/:]|[^/:]+/g)].slice(-DEPTH_MAX).reverse()) {
     const place = { prefix: prefix.slice(0, part.index + part[0].length) };
     const label = keyText(place.prefix, { start: part.index, max: LABEL_MAX });
-    content = h("ul", h("li", { key: place.prefix }, entry("▾", label, place), content));
+    content = h("ul", h("li", { key: place.prefix }, entry("▾", label, place, open(place.prefix)), content));
   }
-  return h("nav.tree", { "aria-label": "Keys" }, entry("▾", "All keys", {}), content);
+  const attributes = { "aria-label": "Keys", "aria-describedby": "tree-hint", onkeydown: moveInTree };
+  return [
+    h("nav.tree", attributes, entry("▾", "All keys", {}, open("")), content),
+    h("p.muted.hint", { id: "tree-hint" }, "↑ and ↓ move, Enter opens, Tab leaves."),
+  ];
 }
 
 /** Returns undefined if the user may read nothing under the prefix. */
@@ -150,6 +172,7 @@ export function keys({ prefix = "", from = "", key = "", create }) {
   const onsubmit = submit(search, async () => go(keysLink({ prefix: bytesOfKey(search) })));
   // The signal ends a count when the user leaves this page of the tree.
   const counting = keep(`count ${JSON.stringify([prefix, from])}`, (signal) => ({ signal }));
+  const hasCurrentKey = list?.data?.slice(0, PAGE).some((it) => !it.isBranch && it.path === place.key);
   const mayCreate = prefixes("write").length > 0;
   const onclick = () => go(keysLink({ prefix: place.prefix, create: true }));
   return [
@@ -165,9 +188,9 @@ export function keys({ prefix = "", from = "", key = "", create }) {
         "section.card",
         h("form.line", { onsubmit }, keyInput(search, { "aria-label": "Prefix", placeholder: "Prefix" }), h("button", "Go")),
         may("read", place.prefix) && counter(counting, place.prefix, list.data),
-        tree(place.prefix, list && loaded(list, (found) => level(found, place, counting.result?.branches))),
+        tree(place.prefix, list && loaded(list, (found) => level(found, place, counting.result?.branches)), hasCurrentKey),
       ),
-      h("section.card", details(place, list)),
+      h("section.card.details", unsavedEdits(place), details(place, list)),
     ),
   ];
 }

@@ -11,7 +11,8 @@ import { limitsOf, loaded, notice, placeholder, submit, typedKey } from "../widg
 /** The open editors by their keys. One in which the user has typed stays here after its view is gone. */
 const drafts = new Map();
 const NEW_KEY = Symbol("new key");
-const hasChanges = () => [...drafts.values()].some((draft) => draft.isChanged);
+const parentOf = (key) => key.replace(/[^/:]*$/, "");
+export const hasChanges = () => [...drafts.values()].some((draft) => draft.isChanged);
 
 addEventListener("beforeunload", (event) => hasChanges() && event.preventDefault());
 
@@ -20,6 +21,16 @@ export function discardDrafts() {
   if (hasChanges() && !confirm("Discard the changes that you have not saved?")) return false;
   drafts.clear();
   return true;
+}
+
+/** Links to the drafts that are out of sight, so that the user can find what the browser asks about. */
+export function unsavedEdits({ key: shown, create }) {
+  const keys = [...drafts.keys()].filter((key) => drafts.get(key).isChanged && key !== (create ? NEW_KEY : shown));
+  const open = (key) =>
+    key === NEW_KEY
+      ? h("a", { href: keysLink({ create: true }) }, "the new key")
+      : h("a.key", { href: keysLink({ prefix: parentOf(key), key }) }, keyText(key, { max: 60 }));
+  return keys.length > 0 && notice("info", "Not saved yet: ", keys.map((key, at) => [at > 0 && ", ", open(key)]));
 }
 
 function draftOf(key) {
@@ -88,19 +99,25 @@ const save = (draft, key, saved) =>
   });
 
 function editor(draft, key, { onsubmit, cancel }, firstField) {
-  const hint = draft.etag ? "Unchanged. Or a time such as 30m, or never" : "None. Or a time such as 30m";
+  const [placeholder, hint] = draft.etag ? ["Unchanged", "A time such as 30 min, or none"] : ["None", "A time such as 30 min"];
+  // A successful save closes the editor, and would drop what was typed meanwhile.
+  const readonly = draft.isBusy;
   return h(
     "form.stack",
     { key: "editor", onsubmit, oninput: () => update(draft, { isChanged: true }) },
     firstField,
-    h("label", "Value", h("textarea", input(draft, "value", { rows: 8, autofocus: !firstField }))),
+    h("label", "Value", h("textarea", input(draft, "value", { rows: 8, readonly, autofocus: !firstField }))),
     choices("Format of the input", ["Text", "Hex"], draft.format, () => true, (format) => convert(draft, format)),
-    h("label", "Time to live", h("input", input(draft, "ttl", { placeholder: hint }))),
+    h(
+      "div",
+      h("label", "Time to live", h("input", input(draft, "ttl", { placeholder, readonly, "aria-describedby": "ttl-hint" }))),
+      h("p.muted", { id: "ttl-hint" }, hint),
+    ),
     h(
       "div.row",
       h("button.primary", { disabled: !may("write", key) || !!session.error }, draft.isBusy ? "Saving…" : "Save"),
       h("button", { type: "button", onclick: cancel }, "Cancel"),
-      !may("write", key) && limitsOf("write"),
+      !may("write", firstField ? "" : key) && limitsOf("write"),
     ),
     draft.error && failedChange(draft.error),
   );
@@ -119,8 +136,9 @@ export function newRecord({ prefix }) {
     draft.isChanged = false;
     go(keysLink(place));
   };
-  const saved = () => (may("read", key) ? leave({ prefix: key.replace(/[^/:]*$/, ""), key }) : update(draft, { isChanged: false, savedKey: key }));
-  const name = h("div", h("label", { for: "new-key" }, "Key"), h("div.line", keyInput(draft.key, { id: "new-key", required: true, autofocus: true })));
+  const saved = () => (may("read", key) ? leave({ prefix: parentOf(key), key }) : update(draft, { isChanged: false, savedKey: key }));
+  const attributes = { id: "new-key", required: true, readonly: draft.isBusy, autofocus: true };
+  const name = h("div", h("label", { for: "new-key" }, "Key"), h("div.line", keyInput(draft.key, attributes)));
   return [
     h("h2", "New key"),
     editor(draft, key, { onsubmit: save(draft, key, saved), cancel: () => leave({ prefix }) }, name),
@@ -132,7 +150,8 @@ function viewer(found, state) {
   const names = Object.keys(found.formats);
   const has = (name) => found.formats[name] !== undefined;
   const format = [state.format, ...names].find(has);
-  const ttl = found.ttl_ms ? duration(found.ttl_ms) : "none";
+  // "0 s" could not be typed again.
+  const ttl = found.ttl_ms ? duration(Math.max(found.ttl_ms, 1000)) : "none";
   return h(
     "div.stack",
     facts({ Size: size(found.length), "Time to live": ttl, Revision: found.mod_revision, Version: found.version, Partition: found.partition }),
@@ -168,9 +187,9 @@ export function record({ key }) {
   const remove = () => write({ delete: { key_base64: btoa(key), precondition: { etag: state.etagToDelete } } }).then(current.refresh);
   return [
     h(
-      "div.line",
+      "div.row",
       h("h2.key.grow", name),
-      h("button", { disabled, onclick: edit }, "Edit"),
+      h("button", { disabled, onclick: edit, "data-resume": true }, "Edit"),
       h("button", { disabled, onclick: () => update(state, { etagToDelete: found.etag }) }, "Delete…"),
     ),
     !may("write", key) && h("p.end", limitsOf("write")),
