@@ -21,6 +21,8 @@ export const session = {
   /** When the last sample arrived, and why there is no newer one. */
   updatedAt: undefined,
   error: undefined,
+  /** The name and the message of the node that serves the page, from its removal until it is a member again. */
+  removal: undefined,
 };
 
 /** A prefix that could be a mistake stands in quotes. */
@@ -85,11 +87,39 @@ function findFinishedMoves(partitions, moves) {
   }
 }
 
+const ask = (method) => rpc(method, {}, CONTACT_TIMEOUT_MS);
+
+/** A node that leaves loses contact with the leaders a few seconds before it learns of its removal. */
+const SIGNS_OF_REMOVAL = ["GROUP0_WITHOUT_LEADER", "PARTITION_WITHOUT_LEADER", "USERS_OUTDATED"];
+
+const isAboutToLeave = (node) => node?.state === "NODE_STATE_LEAVING" && node.replica_count === 0;
+const ownNode = (nodes) => nodes?.find((node) => node.name === session.identity.node);
+
+const removalIn = ({ problems, answered_by }) => problems.find((it) => it.reason === "NODE_REMOVED" && it.nodes.includes(answered_by.name));
+
+/** Drops these signs if only the leaving node of this page reports them. In a real outage, other nodes report them, too. */
+function problemsOfCluster({ nodes, problems }) {
+  const own = ownNode(nodes);
+  if (!isAboutToLeave(own)) return problems;
+  return problems.filter((it) => !(SIGNS_OF_REMOVAL.includes(it.reason) && it.nodes.length === 1 && it.nodes[0] === own.name));
+}
+
+/** An error does not tell a program why a node refuses calls. Info does, but a removed node refuses it to users with a token. */
+async function findRemoval({ reason, message }) {
+  if (session.removal || reason !== "UNAVAILABLE" || !may("monitor")) return;
+  const info = await ask("Cluster/Info").catch(() => {});
+  const node = info ? info.answered_by : ownNode(session.overview?.nodes);
+  if (info ? removalIn(info) : isAboutToLeave(node)) session.removal = { name: node.name, message };
+}
+
 async function sample() {
-  const ask = (method) => rpc(method, {}, CONTACT_TIMEOUT_MS);
   session.identity = await ask("Cluster/Identify");
   if (!may("monitor")) return;
   const [overview, moves] = await Promise.all([ask("Cluster/Overview"), ask("Maintenance/ListMoves").catch(() => {})]);
+  // The node may have learned of its removal during the call. Its overview then has no partitions.
+  const removal = removalIn(overview.info);
+  if (removal) throw Object.assign(new Error(removal.message), { reason: "UNAVAILABLE" });
+  overview.problems = problemsOfCluster(overview);
   overview.nodes.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
   if (session.overview) {
     const next = point(overview.nodes, session.overview.nodes, (Date.now() - session.updatedAt) / 1000);
@@ -103,8 +133,8 @@ export async function keepSampling() {
   while (!needsToken()) {
     const second = sleep(1000);
     await sample().then(
-      () => Object.assign(session, { updatedAt: Date.now(), error: undefined }),
-      (error) => Object.assign(session, { error }),
+      () => Object.assign(session, { updatedAt: Date.now(), error: undefined, removal: undefined }),
+      (error) => findRemoval(error).then(() => Object.assign(session, { error })),
     );
     redraw();
     await second;

@@ -60,6 +60,7 @@ function remove({ name }) {
   return confirmation(
     { title: `Remove ${name}?`, verb: "Remove", tone: "bad", action, onclose },
     h("p", `Its replicas move to other nodes. Then ${name} leaves the cluster for good.`),
+    name === session.identity.node && notice("info", `${name} serves this page. Once it has left, continue on another node.`),
     error ? notice("bad", `Not possible: ${error.message}`) : plan ? describe(plan) : h("p.muted", "Planning…"),
     equivalent("cluster", "leave", name),
   );

@@ -2,7 +2,7 @@
 
 import { chart } from "../chart.js";
 import { h } from "../dom.js";
-import { duration, number, size, sum } from "../format.js";
+import { duration, milliseconds, number, size, sum } from "../format.js";
 import { explainAll, verdict } from "../problems.js";
 import { session } from "../session.js";
 import { SYMBOLS, badge, facts, nodeState, replicasOf, table, withOverview } from "../widgets.js";
@@ -12,6 +12,7 @@ const COMMANDS = /(rushkv recover --help|rushkvctl (?:node \w+|cluster leave|mov
 const PAGES = /(docs\/[\w/-]+\.md)/;
 const REPOSITORY = "https://github.com/rushkv/rushkv/blob/main/";
 const SEVERITIES = { bad: "critical", warn: "warning", info: "notice" };
+const NO_VERDICT = ["info", "The state of the cluster is unknown", "This page shows the last figures that it has received."];
 
 /** Turns the paths of runbooks into links. */
 function withLinks(text) {
@@ -35,7 +36,8 @@ function nodeRow(node) {
 }
 
 function draw({ info, nodes, partitions, tolerated_failures }) {
-  const [tone, headline, sentence] = verdict(session.overview);
+  const [tone, headline, sentence] = session.error ? NO_VERDICT : verdict(session.overview);
+  const problems = session.error ? [] : explainAll(session.overview);
   const isComplete = info.partitions_with_leader === info.partition_count;
   const keys = sum(partitions, (it) => it.key_count);
   const log = sum(nodes, (it) => it.wal_bytes);
@@ -59,15 +61,15 @@ function draw({ info, nodes, partitions, tolerated_failures }) {
       "div.halves",
       h(
         "div.stack",
-        info.problems.length > 0 && h("div.stack", explainAll(session.overview).map(problemCard)),
+        problems.length > 0 && h("div.stack", problems.map(problemCard)),
         h("section.card", h("h2", "Nodes"), table("Nodes", ["Node", "State", "Replicas", "Free disk"], nodes.map(nodeRow))),
-        tone !== "bad" && keys === 0 && h("section.card", emptyStore()),
+        tone !== "bad" && !session.error && keys === 0 && h("section.card", emptyStore()),
       ),
       h(
         "div.charts",
         chart("Calls", "calls", (it) => `${number(it)}/s`),
         chart("Errors", "errors", (it) => `${number(it)}/s`, session.history.some((it) => it.errors) ? "bad" : "info"),
-        chart("Latency, p99", "latency", (it) => `${number(it)} ms`),
+        chart("Latency, p99", "latency", milliseconds),
         chart("Disk, with logs", "disk", size),
       ),
     ),
