@@ -3,22 +3,22 @@
 import { live, rpc } from "../api.js";
 import { fromText } from "../bytes.js";
 import { h } from "../dom.js";
-import { duration, number, size } from "../format.js";
+import { duration, milliseconds, number, size } from "../format.js";
 import { may } from "../session.js";
-import { badge, command, forbidden, heading, keyText, loaded, placeholder, table } from "../widgets.js";
+import { badge, command, heading, keyText, loaded, placeholder, table } from "../widgets.js";
 
 const ROWS = 8;
 /** As in etc/alerts.yml. */
 const NEARLY_FULL_PERCENT = 90;
 
+/** Every user may make these calls. Without the right `monitor`, the node responds with only the user's own share. */
 function page(title, about, method, draw) {
-  const content = may("monitor") ? loaded(live(method, () => rpc(method)), draw) : h("section.card", forbidden("monitor"));
-  return [h("div", heading(title), h("p.muted", about)), content];
+  return [h("div", heading(title), h("p.muted", about)), loaded(live(method, () => rpc(method)), draw)];
 }
 
-/** The rows change their order all the time, so their position identifies them. */
-function card(title, columns, items, cells) {
-  const rows = items.slice(0, ROWS).map((item, at) => [at, ...cells(item)]);
+/** The node ranks the rows. They change their order all the time, so their position identifies them. */
+function card(title, columns, items, cells, rowsMax = ROWS) {
+  const rows = items.slice(0, rowsMax).map((item, at) => [at, ...cells(item)]);
   return h("section.card", h("h2", title), rows.length ? table(title, columns, rows) : h("p.muted", "None"));
 }
 
@@ -26,15 +26,15 @@ const keyOf = ({ key }) => (key == null ? h("span.muted", "hidden") : h("code", 
 
 const userCells = (row) => [
   h("strong", row.user),
-  number(row.calls_per_second),
+  `${number(row.calls_per_second)} / ${number(row.keys_per_second)}`,
   number(row.errors_per_second),
   `${size(row.received_bytes_per_second)} / ${size(row.sent_bytes_per_second)}`,
 ];
 
 const keyCells = (row) => [
-  keyOf(row),
+  [keyOf(row), row.is_prefix && row.key != null && "*"],
   `${number(row.reads_per_second)} / ${number(row.writes_per_second)}`,
-  String(row.partition),
+  row.is_prefix ? "–" : String(row.partition),
   row.user,
 ];
 
@@ -43,7 +43,7 @@ const partitionCells = (row) => [String(row.partition), number(row.calls_per_sec
 const nodeCells = (row) => [
   row.node,
   row.is_reachable ? number(row.calls_per_second) : badge("bad", "no response"),
-  row.fsync_ms == null ? "–" : `${number(row.fsync_ms)} ms`,
+  row.fsync_ms == null ? "–" : milliseconds(row.fsync_ms),
 ];
 
 function slowCells(call) {
@@ -59,16 +59,17 @@ function slowCells(call) {
 }
 
 export function top() {
-  const about = "Means over the last 10 s. Keys and partitions are estimated from a sample. Keys that you may not read are hidden.";
+  const seesAll = may("monitor");
+  const scope = seesAll ? "Keys that you may not read are hidden." : "You see only your own calls.";
+  const about = `Means over the last 10 s. Keys and partitions are estimated from a sample. ${scope}`;
   const slowColumns = ["Call", "User", "Node", "Total ms", "Queue", "Lock", "Disk", "Replication", "Key"];
-  const bySlowness = (one, other) => one.is_reachable - other.is_reachable || (other.fsync_ms ?? 0) - (one.fsync_ms ?? 0);
   return page("Top", about, "Usage/Top", ({ users, keys, partitions, nodes, slow_calls }) => [
     h(
       "div.halves",
-      card("Busiest users", ["User", "Calls/s", "Errors/s", "In / out per s"], users, userCells),
+      card(seesAll ? "Busiest users" : "Your load", ["User", "Calls / keys per s", "Errors/s", "In / out per s"], users, userCells),
       card("Hottest keys", ["Key", "Reads / writes per s", "Partition", "Main user"], keys, keyCells),
-      card("Busiest partitions", ["Partition", "Calls/s", "Leader"], partitions, partitionCells),
-      card("Nodes", ["Node", "Calls/s", "Fsync"], nodes.toSorted(bySlowness), nodeCells),
+      seesAll && card("Busiest partitions", ["Partition", "Calls/s", "Leader"], partitions, partitionCells),
+      nodes.length > 0 && card("Nodes", ["Node", "Calls/s", "Fsync"], nodes, nodeCells, Infinity),
     ),
     card("Slow calls", slowColumns, slow_calls, slowCells),
   ]);
@@ -85,13 +86,13 @@ function quotaRow({ prefix, used_bytes, limit_bytes, is_complete }) {
 }
 
 export function quotas() {
-  const about = "Below a full prefix, writes that add data fail. To change quotas, run rushkvctl quota.";
+  const scope = may("monitor") ? "To change quotas, run rushkvctl quota." : "You see only the quotas that apply to your keys.";
+  const about = `Below a full prefix, writes that add data fail. ${scope}`;
+  const none = () =>
+    may("monitor")
+      ? placeholder("There are no quotas", command("rushkvctl quota set 'app/*' 10GiB"))
+      : placeholder("No quota applies to your keys");
   return page("Quotas", about, "Usage/ListQuotas", ({ quotas }) =>
-    h(
-      "section.card",
-      quotas.length
-        ? table("Quotas", ["Prefix", "Used", "Limit", "State"], quotas.map(quotaRow))
-        : placeholder("There are no quotas", command("rushkvctl quota set 'app/*' 10GiB")),
-    ),
+    h("section.card", quotas.length ? table("Quotas", ["Prefix", "Used", "Limit", "State"], quotas.map(quotaRow)) : none()),
   );
 }
