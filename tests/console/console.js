@@ -13,7 +13,9 @@ const SLACK = Number(process.env.RUSHKV_SLACK ?? 1);
 const HOSTILE = `<img src=x onerror="alert(1)"><script>alert(2)`;
 const base = nodes[0].url;
 const complaints = [];
+const PHONE_WIDTH = 360;
 let page;
+let isQuestionExpected = false;
 
 const see = (text) => page.getByText(text).first().waitFor();
 const button = (name) => page.getByRole("button", { name, exact: true });
@@ -32,18 +34,56 @@ async function putAll(puts) {
   assert((await response.json()).outcomes.every((outcome) => outcome.put));
 }
 
+/** Runs an action that makes the browser ask a question, declines, and returns the type of the question. */
+async function decline(action) {
+  isQuestionExpected = true;
+  const [dialog] = await Promise.all([page.waitForEvent("dialog"), action()]);
+  isQuestionExpected = false;
+  return dialog.type();
+}
+
+const focused = (locator) => locator.and(page.locator(":focus"));
+
+/** Presses Tab until a control has the focus, and checks that the user can see that. */
+async function tabTo(locator, presses = 30) {
+  await locator.and(page.locator(":not(:disabled)")).waitFor();
+  while (!(await focused(locator).count())) {
+    assert(presses-- > 0, `Tab does not reach ${locator}`);
+    await page.keyboard.press("Tab");
+  }
+  const isVisible = (node) => {
+    const { x, y, width, height } = node.getBoundingClientRect();
+    const view = node.ownerDocument.defaultView;
+    const top = node.ownerDocument.elementFromPoint(x + width / 2, y + height / 2);
+    return node.contains(top) && view.getComputedStyle(node).outlineStyle !== "none";
+  };
+  assert(await locator.evaluate(isVisible), `the focus of ${locator} can't be seen`);
+}
+
+async function activate(locator, presses) {
+  await tabTo(locator, presses);
+  await page.keyboard.press("Enter");
+}
+
+/** Returns the parts of a page that are wider than their place. Only the grid of replicas may scroll sideways. */
+function findOverflows(root) {
+  const parts = [root, ...root.querySelectorAll(".card, .tree, .table td, .notice, .scroll:not(.blocks)")];
+  return parts.filter((it) => it.scrollWidth > it.clientWidth + 1).map((it) => it.outerHTML.slice(0, 120));
+}
+
 /** Checks the accessibility and the width of the page: light on a desktop, and dark on a phone. */
 async function inspect(name) {
   if (!(await page.evaluate("'axe' in window"))) await page.evaluate(axe.source);
   const screenshots = process.env.SCREENSHOTS;
-  for (const [colorScheme, width] of [["dark", 390], ...(screenshots ? [["dark", 1280]] : []), ["light", 1280]]) {
+  for (const [colorScheme, width] of [["dark", PHONE_WIDTH], ...(screenshots ? [["dark", 1280]] : []), ["light", 1280]]) {
     await page.emulateMedia({ colorScheme });
     await page.setViewportSize({ width, height: 760 });
     const path = `${screenshots}/${tokens.admin ? "secured" : "open"}-${name}-${colorScheme}-${width}.png`;
     if (screenshots) await page.screenshot({ path, fullPage: true, caret: "initial" });
     const violations = await page.evaluate("axe.run({ resultTypes: ['violations'] }).then((it) => it.violations)");
     complaints.push(...violations.map((it) => `${name}, ${colorScheme}: ${it.id}: ${it.nodes[0].html}`));
-    if (await page.evaluate("document.documentElement.scrollWidth > innerWidth")) complaints.push(`${name}: too wide`);
+    const overflows = await page.locator("html").evaluate(findOverflows);
+    complaints.push(...overflows.map((it) => `${name}, ${width} px: too wide: ${it}`));
   }
 }
 
@@ -186,14 +226,22 @@ async function whatIsShownCanBeTypedBack() {
   await button("Edit").click();
   await input("Time to live").fill("soon");
   await button("Save").click();
-  await see("Nothing was changed: ttl");
+  await see("Nothing was changed: expected a time");
   await input("Time to live").fill("30 min");
   // The draft outlasts its view.
   await follow("All keys");
   await see("No key is selected");
-  await page.goBack();
+  assert.equal(await decline(() => page.evaluate("location.reload()")), "beforeunload");
+  if (tokens.admin) assert.equal(await decline(() => button("Sign out").click()), "confirm");
+  await page.locator(".notice", { hasText: "Not saved yet" }).getByRole("link", { name: "note: buy milk" }).click();
   assert.equal(await input("Time to live").inputValue(), "30 min");
+  // What the user typed during a save would be lost.
+  const saving = Promise.withResolvers();
+  await page.route("**/batch-write", (route) => saving.promise.then(() => route.continue()), { times: 1 });
   await button("Save").click();
+  await button("Saving…").waitFor();
+  assert.equal(await input("Value").isEditable(), false);
+  saving.resolve();
   await input("Value").waitFor({ state: "detached" });
 
   const typed = String.raw`note:\data\x64`;
@@ -212,9 +260,61 @@ async function whatIsShownCanBeTypedBack() {
 
   const format = (call) => page.evaluate(`import("./console/format.js").then((it) => it.${call})`);
   assert.deepEqual([await format("size(1023 * 1024)"), await format("size(0.4)")], ["1023 KiB", "0 B"]);
+  const times = await Promise.all([...[1000, 119_000, 1.8e6, 1e7, 1e11].map((ms) => `duration(${ms})`), "milliseconds(1200)"].map(format));
+  assert.deepEqual(times, ["1 s", "119 s", "30 min", "3 h", "1157 d", "1200 ms"]);
+  await putAll(times.map((ttl) => ({ key: "note:time", value: "", ttl })));
   const words = ["a b", "it's", "$(x);*", "[::1]", "~", ""];
   const printed = execSync(await format(`shellWords("printf", "%s|", ...${JSON.stringify(words)})`), { encoding: "utf8" });
   assert.deepEqual([printed, await format(String.raw`shellWords("*\0")`)], [`${words.join("|")}|`, undefined]);
+}
+
+async function theKeyboardIsEnoughOnAPhone() {
+  const link = (name) => page.getByRole("link", { name, exact: true });
+  const press = (key) => page.keyboard.press(key);
+  await page.setViewportSize({ width: PHONE_WIDTH, height: 640 });
+  await visit("keys?prefix=session:");
+  await page.reload();
+  await see("1049");
+  await activate(button("Skip to the content"), 1);
+  await tabTo(button("New key"), 2);
+  await tabTo(link("session:"));
+  await press("End");
+  await focused(link("Next page")).press("Enter");
+  await see("1050");
+  await focused(link("session:")).waitFor();
+  for (const key of ["ArrowDown", "ArrowDown", "Enter"]) await press(key);
+  await link("1050").and(page.locator("[aria-current]")).waitFor();
+  await see(/^s$/);
+  // The 49 other keys are not in the way.
+  await activate(button("Edit"), 1);
+  await focused(input("Value")).waitFor();
+  await press("Control+A");
+  await page.keyboard.type("typed");
+  await activate(button("Save"));
+  await focused(button("Edit")).waitFor();
+  assert.equal(await valueOf("session:1050"), "typed");
+  await activate(button("Delete…"), 1);
+  await focused(button("Cancel")).waitFor();
+  await press("Escape");
+  await page.locator("dialog").waitFor({ state: "detached" });
+  await activate(button("Delete…"), 0);
+  await activate(button("Delete"), 1);
+  await see("This key does not exist");
+  await focused(page.locator(".details")).waitFor();
+
+  await activate(link("Cluster"));
+  await activate(button("Remove node2"));
+  await see("Partitions to move");
+  await activate(button("Cancel"), 0);
+  await page.locator("dialog").waitFor({ state: "detached" });
+  await tabTo(button("Remove node2"), 0);
+
+  // A tap on a key brings its value into view.
+  await visit("keys?prefix=user:");
+  await follow("1");
+  await see("Alice");
+  assert((await page.getByText("Alice").boundingBox()).y < 640);
+  await page.setViewportSize({ width: 1280, height: 760 });
 }
 
 async function hostileKeysAndValues() {
@@ -277,6 +377,15 @@ async function topAndQuotas() {
   for (let count = 0; count < 120; count++) await api("GET", "kv/hot/key");
   await see("hot/key");
   await inspect("top");
+  // The node ranks by work, so a user with fewer calls can be first.
+  const user = (name, calls, keys) => ({ user: name, calls_per_second: calls, keys_per_second: keys, errors_per_second: 0, received_bytes_per_second: 0, sent_bytes_per_second: 0 });
+  const scanned = { key: btoa("big/"), is_prefix: true, partition: 0, reads_per_second: 9000, writes_per_second: 0, user: "scanner" };
+  const json = { users: [user("scanner", 2, 9000), user("getter", 50, 50)], keys: [scanned], partitions: [], nodes: [], slow_calls: [] };
+  await page.route("**/Usage/Top", (route) => route.fulfill({ json }));
+  await see("big/*");
+  const rows = await page.locator("tbody tr").allTextContents();
+  assert.deepEqual(rows, ["scanner2 / 9,00000 B / 0 B", "getter50 / 5000 B / 0 B", "big/*9,000 / 0–scanner"]);
+  await page.unroute("**/Usage/Top");
   await follow("Quotas");
   await see("There are no quotas");
   await api("POST", "rpc/Usage/SetQuota", { prefix: "hot/", limit_bytes: 1 });
@@ -310,6 +419,13 @@ async function usersWithFewerRights() {
   await input("Key").fill("in/a");
   await button("Save").click();
   await see("Saved in/a");
+  await signIn(tokens.team);
+  await visit("keys?prefix=ro/&key=ro/a");
+  await see("You may only write keys that start with shop/");
+  await button("New key").click();
+  assert.equal(await input("Key").inputValue(), "shop/");
+  await see("You may only write keys that start with shop/");
+  await visit("");
   await signIn(tokens.app);
   await page.getByRole("heading", { name: "Keys", exact: true }).waitFor();
   for (const [view, right] of [["Users", "admin"], ["Cluster", "monitor"], ["Audit log", "admin"]]) {
@@ -326,6 +442,26 @@ async function usersWithFewerRights() {
   await see("readable");
   await api("POST", "rpc/Users/RemoveUser", { user: "app" });
   await see("was revoked");
+  await signIn(tokens.admin);
+}
+
+async function aTeamSeesItsOwnShare() {
+  const setQuota = (prefix, change) => api("POST", "rpc/Usage/SetQuota", { prefix, ...change });
+  await setQuota("other/", { limit_bytes: 10_000 });
+  await signIn(tokens.team);
+  await follow("Quotas");
+  await see("No quota applies to your keys");
+  await setQuota("shop/", { limit_bytes: 10_000 });
+  await see("shop/*");
+  assert.equal(await page.locator("tbody tr").count(), 1);
+  await follow("Top");
+  const headers = { authorization: `Bearer ${tokens.team}` };
+  for (let count = 0; count < 10; count++) await page.request.get(`${base}/v1/kv/shop/a`, { headers });
+  await page.getByRole("cell", { name: "team" }).first().waitFor();
+  assert.equal(await page.getByRole("group", { name: "Your load" }).locator("tbody tr").count(), 1);
+  assert.equal(await page.getByText("Busiest").count(), 0);
+  await inspect("own-top");
+  for (const prefix of ["other/", "shop/"]) await setQuota(prefix, { remove: true });
   await signIn(tokens.admin);
 }
 
@@ -373,10 +509,59 @@ async function theOwnNodeHangs() {
     assert.equal(await page.getByRole("link", { name: "node2" }).getAttribute("href"), `${nodes[1].url}/#/cluster`);
     assert(await button("Drain node2").isDisabled());
     await inspect("disconnected");
+    await follow("Overview");
+    await see("The state of the cluster is unknown");
   } finally {
     process.kill(nodes[0].pid, "SIGCONT");
   }
   await page.locator("main:not(.stale)").waitFor();
+}
+
+async function theOwnNodeIsRemoved() {
+  // The pause of node1 may have caused elections.
+  await see("Everything is fine");
+  await follow("Cluster");
+  await button("Remove node1").click();
+  await see("node1 serves this page");
+  await button("Remove").click();
+  await page.locator("dialog").waitFor({ state: "detached" });
+  await follow("Overview");
+  const notice = page.getByRole("heading", { name: "node1 was removed" });
+  await notice.waitFor({ timeout: 60_000 * SLACK });
+  assert.equal(await page.getByRole("link", { name: "node2" }).getAttribute("href"), `${nodes[1].url}/#/`);
+  assert.equal(await page.locator(".bad, .verdict, .offline").count(), 0);
+  await inspect("removed");
+  await page.reload();
+  await notice.waitFor();
+}
+
+/** A real node is in this state for a few seconds, and a busy machine can add real problems. So this changes a response. */
+async function aLeavingNodeRaisesNoAlarm() {
+  await follow("Overview");
+  const json = await (await api("POST", "rpc/Cluster/Overview", {})).json();
+  Object.assign(json.nodes.find((it) => it.name === "node1"), { state: "NODE_STATE_LEAVING", replica_count: 0 });
+  json.info.partitions_with_leader = json.info.partition_count;
+  const problem = (reason, severity, title) => ({ reason, severity, title, nodes: ["node1"], message: "", fix: "" });
+  json.problems = [problem("GROUP0_WITHOUT_LEADER", "SEVERITY_CRITICAL", "No leader"), problem("REPLICAS_MOVING", "SEVERITY_NOTICE", "Moving")];
+  await page.route("**/Cluster/Overview", (route) => route.fulfill({ json }));
+  await page.locator(".verdict.info h1", { hasText: /^Moving$/ }).waitFor();
+  json.problems[0].nodes.push("node2");
+  await page.locator(".verdict.bad", { hasText: "No leader" }).waitFor();
+  // A verdict ends with the contact to the node.
+  await follow("Cluster");
+  await see("No leader (and 1 more). See what to do");
+  await page.route("**/Cluster/Identify", (route) => route.abort());
+  await see("node1 does not respond");
+  assert.equal(await page.getByText("See what to do").count(), 0);
+  await follow("Overview");
+  // On a secured cluster, a removed node refuses every call of a user.
+  const refusal = { status: 503, json: { reason: "UNAVAILABLE", detail: "this node serves no clients" } };
+  await page.route("**/rpc/**", (route) => route.fulfill(refusal));
+  await page.getByRole("heading", { name: "node1 was removed" }).waitFor();
+  await page.unroute("**/Cluster/Overview");
+  await page.unroute("**/Cluster/Identify");
+  await page.unroute("**/rpc/**");
+  await see("Everything is fine");
 }
 
 async function main() {
@@ -385,15 +570,22 @@ async function main() {
   page = await (await browser.newContext({ ignoreHTTPSErrors: true })).newPage();
   page.setDefaultTimeout(20_000 * SLACK);
   page.on("pageerror", (error) => complaints.push(error.stack));
-  page.on("dialog", (dialog) => complaints.push("a script in a key or value has run") && dialog.dismiss());
+  page.on("dialog", (dialog) => {
+    if (!isQuestionExpected) complaints.push(`unexpected ${dialog.type()}: a script in a key or value has run, or a draft is left`);
+    dialog.dismiss();
+  });
   page.on("console", (it) => it.type() === "error" && !it.text().includes("Failed to load") && complaints.push(it.text()));
   page.on("request", (it) => (!it.url().startsWith(base) || it.url().includes("rushkv-token")) && complaints.push(it.url()));
   const common = [anEmptyStore, theTreeSkipsLargeBranches, countsStartOnRequestAndStopWithTheirPage, editsOverwriteNobody];
   common.push(whatIsShownCanBeTypedBack, hostileKeysAndValues, topAndQuotas, drainingUsersAndAuditLog);
-  const steps = tokens.admin ? [signingIn, ...common, usersWithFewerRights] : [...common, foreignPagesGetNothing];
+  const secured = [signingIn, ...common, usersWithFewerRights, aTeamSeesItsOwnShare, aLeavingNodeRaisesNoAlarm];
+  const open = [...common, theKeyboardIsEnoughOnAPhone, foreignPagesGetNothing];
+  const steps = [...(tokens.admin ? secured : open), aRemovalShowsItsPlanFirst, aNodeDiesAndIsRemoved, theOwnNodeHangs];
+  // A removal takes up to 15 s, so only one of the two clusters has it.
+  if (!tokens.admin) steps.push(theOwnNodeIsRemoved);
   try {
     await visit("");
-    for (const step of [...steps, aRemovalShowsItsPlanFirst, aNodeDiesAndIsRemoved, theOwnNodeHangs]) {
+    for (const step of steps) {
       await step();
       console.log(`passed: ${step.name}`);
     }

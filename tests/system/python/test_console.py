@@ -31,5 +31,7 @@ def test_a_secured_cluster():
         admin = cluster.add_user("checks", "read,write *", "monitor", "admin")
         reader = cluster.add_user("reader", "read *", "monitor")
         writer = cluster.add_user("writer", "write in/*")
-        tokens = {"admin": admin["token"], "reader": reader["token"], "writer": writer["token"], "app": cluster.token}
+        team = cluster.add_user("team", "read,write shop/*", "read ro/*")
+        users = {"admin": admin, "reader": reader, "writer": writer, "team": team}
+        tokens = {name: user["token"] for name, user in users.items()} | {"app": cluster.token}
         browse(cluster.nodes, "https", tokens)
