@@ -60,20 +60,21 @@ pub trait Backend: Send + Sync + 'static {
     /// Reads the first page of a range.
     fn scan(&self, query: ScanQuery, call: &Call) -> impl Future<Output = Result<ScanPage>> + Send;
 
+    /// Like the next call, it also returns the number of keys that this call has added to the total.
     fn count(
         &self,
         keys: &kv::Keys,
         grouping: Option<Grouping>,
         token: &[u8],
         call: &Call,
-    ) -> impl Future<Output = Result<v1::CountResponse>> + Send;
+    ) -> impl Future<Output = Result<(v1::CountResponse, u64)>> + Send;
 
     fn delete_range(
         &self,
         keys: &kv::Keys,
         token: &[u8],
         call: &Call,
-    ) -> impl Future<Output = Result<v1::DeleteRangeResponse>> + Send;
+    ) -> impl Future<Output = Result<(v1::DeleteRangeResponse, u64)>> + Send;
 
     fn open_snapshot(&self, scope: Scope, call: &Call) -> impl Future<Output = Result<SnapshotId>> + Send;
 
@@ -163,7 +164,7 @@ impl Backend for Node {
         grouping: Option<Grouping>,
         token: &[u8],
         call: &Call,
-    ) -> Result<v1::CountResponse> {
+    ) -> Result<(v1::CountResponse, u64)> {
         self.router.ranges.count(keys, grouping, token, call).await
     }
 
@@ -172,7 +173,7 @@ impl Backend for Node {
         keys: &kv::Keys,
         token: &[u8],
         call: &Call,
-    ) -> Result<v1::DeleteRangeResponse> {
+    ) -> Result<(v1::DeleteRangeResponse, u64)> {
         self.router.ranges.delete(keys, token, call).await
     }
 

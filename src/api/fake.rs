@@ -198,12 +198,17 @@ impl Backend for Fake {
         _: Option<Grouping>,
         _: &[u8],
         _: &Call,
-    ) -> Result<v1::CountResponse> {
-        Ok(v1::CountResponse::default())
+    ) -> Result<(v1::CountResponse, u64)> {
+        Ok(Default::default())
     }
 
-    async fn delete_range(&self, _: &crate::kv::Keys, _: &[u8], _: &Call) -> Result<v1::DeleteRangeResponse> {
-        Ok(v1::DeleteRangeResponse::default())
+    async fn delete_range(
+        &self,
+        _: &crate::kv::Keys,
+        _: &[u8],
+        _: &Call,
+    ) -> Result<(v1::DeleteRangeResponse, u64)> {
+        Ok(Default::default())
     }
 
     async fn open_snapshot(&self, _: crate::kv::txn::snapshot::Scope, _: &Call) -> Result<SnapshotId> {

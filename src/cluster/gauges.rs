@@ -61,6 +61,7 @@ pub(crate) struct Gauges {
     backup_time: IntGauge,
     backup_interval: IntGauge,
     backup_failing_targets: IntGauge,
+    standby_lag: IntGauge,
     partitions: IntGauge,
     partitions_wanted: IntGauge,
     has_leader: IntGauge,
@@ -173,6 +174,10 @@ teams: teams::TeamGauges::register(registry)?,
                 "rushkv_cluster_backup_failing_targets",
                 "Backup targets whose newest point can't be restored, or whose runner died before the first one.",
             )?,
+            standby_lag: gauge(
+                "rushkv_node_standby_lag_seconds",
+                "In a standby, the age of the last point of the backup that the replicas of this node have. Otherwise 0.",
+            )?,
             partitions: gauge("rushkv_cluster_partitions", "Partitions that serve keys.")?,
             partitions_wanted: gauge(
                 "rushkv_cluster_partitions_wanted",
@@ -271,6 +276,10 @@ teams: teams::TeamGauges::register(registry)?,
         let failing =
             |backups: &meta::Backups| backups.problems().count() + backups.abandoned(unix_ms()).count();
         set(&self.backup_failing_targets, state.map_or(0, |state| failing(&state.backups) as u64));
+        set(
+            &self.standby_lag,
+            node.status.standby_point().map_or(0, |at| unix_ms().saturating_sub(at) / 1000),
+        );
         let meta = local_member.map(|local_member| (local_member.meta.key(), local_member.meta.status()));
         let has_leader = meta.as_ref().is_some_and(|(_, status)| status.live_leader().is_some());
         set(&self.has_leader, u64::from(has_leader));

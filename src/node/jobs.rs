@@ -164,7 +164,8 @@ fn check(replicas: &Replicas, status: &ClusterStatus) {
     status.update_problems();
 }
 
-/// Updates the gauges, the rates of `top`, the rate of copies and the busy time: once now, and then in each step of the result.
+/// Updates the gauges, the rates of `top`, the large deletions, the rate of copies and the busy time: once now, and then in each
+/// step of the result.
 fn measure(node: &Node, mut gauges: Gauges, pulse: Pulse) -> impl Future<Output = Ending> + use<> {
     let sources = Sources {
         view: node.view.clone(),
@@ -174,12 +175,13 @@ fn measure(node: &Node, mut gauges: Gauges, pulse: Pulse) -> impl Future<Output 
         throttle: node.throttle.clone(),
         quotas: node.quotas.clone(),
     };
-    let top = node.top.clone();
+    let (top, audit) = (node.top.clone(), node.audit.clone());
     let mut busy = Busy::new();
     let mut update = move |engine| {
         sources.status.busy_percent.store(busy.update(), Ordering::Relaxed);
         sources.throttle.update_copy_rate();
         top.tick();
+        audit.record_deletions(&top.traffic);
         gauges.set(&sources, engine);
     };
     let compaction = node.compaction.clone();

@@ -250,6 +250,20 @@ pub const CLUSTER_RESTORING: Kind = Kind {
     fix: "wait for the restore; if it was interrupted, run its command again",
 };
 
+pub const STANDBY: Kind = Kind {
+    reason: "STANDBY",
+    severity: Severity::Notice,
+    title: "The cluster is a standby",
+    fix: "nothing; to let it serve, follow docs/operations/standby.md",
+};
+
+pub const STANDBY_BEHIND: Kind = Kind {
+    reason: "STANDBY_BEHIND",
+    severity: Severity::Warning,
+    title: "The standby gets no new points",
+    fix: "check rushkv-standby.service here, and rushkv-backup.service at the first site",
+};
+
 // Disks and data.
 
 pub const DISK_LOW: Kind = Kind {

@@ -18,6 +18,8 @@ const KEY_BYTES_MAX: usize = 256;
 pub struct ShortKey {
     pub hash: u64,
     pub start: Bytes,
+    /// Whether it stands for the keys of a range, which can be in all partitions.
+    pub is_prefix: bool,
 }
 
 impl ShortKey {
@@ -26,6 +28,7 @@ impl ShortKey {
         ShortKey {
             hash: placement::hash(key),
             start: Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)]),
+            is_prefix: false,
         }
     }
 }
@@ -46,20 +49,25 @@ pub struct Samples {
 pub struct HotKeys(pub BTreeMap<ShortKey, Samples>);
 
 impl HotKeys {
-    pub(super) fn add(&mut self, key: ShortKey, effect: Effect, user: &Arc<str>) {
+    pub(super) fn add(&mut self, key: ShortKey, effect: Effect, count: u32, user: &Arc<str>) {
         let samples = self.0.entry(key).or_default();
-        samples.credit += 1;
+        samples.credit += count;
         match effect {
-            Effect::Read => samples.reads += 1,
-            Effect::Write => samples.writes += 1,
+            Effect::Read => samples.reads += count,
+            Effect::Write => samples.writes += count,
         }
-        if samples.user_lead == 0 {
-            samples.user = user.clone();
+        if samples.user == *user {
+            samples.user_lead += count;
+        } else {
+            if samples.user_lead < count {
+                samples.user = user.clone();
+            }
+            samples.user_lead = samples.user_lead.abs_diff(count);
         }
-        samples.user_lead = if samples.user == *user { samples.user_lead + 1 } else { samples.user_lead - 1 };
         if self.0.len() > KEYS_MAX {
+            let least = self.0.values().map(|samples| samples.credit).min().unwrap_or(0);
             self.0.retain(|_, samples| {
-                samples.credit -= 1;
+                samples.credit -= least;
                 samples.credit > 0
             });
         }
@@ -75,11 +83,12 @@ mod tests {
         let mut keys = HotKeys::default();
         let hot = ShortKey::of(&[b'h'; 4096]);
         for number in 0..10_000_u32 {
-            keys.add(ShortKey::of(&number.to_le_bytes()), Effect::Read, &"quiet".into());
+            keys.add(ShortKey::of(&number.to_le_bytes()), Effect::Read, 1, &"quiet".into());
             if number % 100 == 0 {
                 keys.add(
                     hot.clone(),
                     Effect::Write,
+                    1,
                     &if number % 300 == 0 { "quiet" } else { "noisy" }.into(),
                 );
             }

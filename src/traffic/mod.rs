@@ -1,6 +1,7 @@
 //! Counts the calls for keys that this node receives: all of them by user, and a sample by key. `cluster/top/` collects the
 //! results once a second.
 
+mod deletions;
 mod hot_keys;
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use crate::registry::RegistryExt as _;
 use crate::runtime::unix_ms;
 use crate::types::NodeId;
 use crate::waits::{Stopwatch, Waits};
+pub use deletions::{Deletion, Deletions, directory};
 pub use hot_keys::{HotKeys, ShortKey};
 
 /// One in this many calls is sampled.
@@ -35,9 +37,10 @@ const PARTITION_BITS: u64 = !(u64::MAX / PARTITIONS_MAX as u64);
 #[derive(Debug)]
 pub struct Traffic {
     /// In the order of the counters in [`UserTraffic`].
-    metrics: [IntCounterVec; 5],
+    metrics: [IntCounterVec; 6],
     users: Mutex<BTreeMap<String, Entry>>,
     samples: Mutex<KeySamples>,
+    pub deletions: Mutex<Deletions>,
 }
 
 #[derive(Debug)]
@@ -48,8 +51,8 @@ struct Entry {
     connected_at: Instant,
 }
 
-/// Calls, errors, received bytes and sent bytes.
-pub type Counts = [u64; 4];
+/// Calls, errors, received bytes, sent bytes and keys.
+pub type Counts = [u64; 5];
 
 #[derive(Debug, Default)]
 pub struct KeySamples {
@@ -83,6 +86,7 @@ pub struct UserTraffic {
     errors: IntCounter,
     received_bytes: IntCounter,
     sent_bytes: IntCounter,
+    keys: IntCounter,
     slow_calls: IntCounter,
     slowest: Mutex<Option<SlowCall>>,
 }
@@ -98,15 +102,21 @@ impl Traffic {
             )?,
             counter("rushkv_user_received_bytes_total", "Size of the keys and values in requests.")?,
             counter("rushkv_user_sent_bytes_total", "Size of the values, pages and events in responses.")?,
+            counter("rushkv_user_keys_total", "Keys that calls have named, scanned, counted or deleted.")?,
             counter("rushkv_user_slow_calls_total", "Calls, and pages of scans, that took at least 100 ms.")?,
         ];
-        Ok(Traffic { metrics, users: Mutex::default(), samples: Mutex::default() })
+        Ok(Traffic {
+            metrics,
+            users: Mutex::default(),
+            samples: Mutex::default(),
+            deletions: Mutex::default(),
+        })
     }
 
     /// Returns the counters of a user. A connection keeps them, so that its calls need no lookup.
     pub fn user(&self, name: &str) -> Arc<UserTraffic> {
         let new = || {
-            let [calls, errors, received_bytes, sent_bytes, slow_calls] =
+            let [calls, errors, received_bytes, sent_bytes, keys, slow_calls] =
                 self.metrics.each_ref().map(|metric| metric.with_label_values(&[name]));
             let user = UserTraffic {
                 name: name.into(),
@@ -114,6 +124,7 @@ impl Traffic {
                 errors,
                 received_bytes,
                 sent_bytes,
+                keys,
                 slow_calls,
                 slowest: Mutex::default(),
             };
@@ -129,7 +140,17 @@ impl Traffic {
         let key = ShortKey::of(key);
         let mut samples = self.samples.lock();
         *samples.hashes.entry(key.hash & PARTITION_BITS).or_default() += 1;
-        samples.keys.add(key, effect, &user.name);
+        samples.keys.add(key, effect, 1, &user.name);
+    }
+
+    /// Counts the keys that a call has found in a range, and samples them under its prefix.
+    pub fn count_range(&self, user: &UserTraffic, prefix: &[u8], effect: Effect, keys: u64) {
+        let count = (user.keys.get() % SAMPLE_RATE + keys) / SAMPLE_RATE;
+        user.keys.inc_by(keys);
+        if let Ok(count @ 1..) = u32::try_from(count) {
+            let prefix = ShortKey { is_prefix: true, ..ShortKey::of(prefix) };
+            self.samples.lock().keys.add(prefix, effect, count, &user.name);
+        }
     }
 
     /// Returns the slow calls of the period that has not ended.
@@ -141,8 +162,8 @@ impl Traffic {
         let mut period = Period { samples: std::mem::take(&mut *self.samples.lock()), ..Period::default() };
         let mut users = self.users.lock();
         for Entry { user, taken, connected_at } in users.values_mut() {
-            let now =
-                [&user.calls, &user.errors, &user.received_bytes, &user.sent_bytes].map(IntCounter::get);
+            let now = [&user.calls, &user.errors, &user.received_bytes, &user.sent_bytes, &user.keys]
+                .map(IntCounter::get);
             if now != *taken {
                 period
                     .users
@@ -165,10 +186,11 @@ impl Traffic {
 impl UserTraffic {
     /// Counts a call, and returns whether to sample its keys.
     #[inline]
-    pub fn begin(&self, bytes: usize) -> bool {
+    pub fn begin(&self, keys: usize, bytes: usize) -> bool {
         /// Multiples of the golden ratio are spread evenly, whatever pattern a client repeats.
         const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
         self.calls.inc();
+        self.keys.inc_by(keys as u64);
         self.received_bytes.inc_by(bytes as u64);
         self.calls.get().wrapping_mul(GOLDEN) < u64::MAX / SAMPLE_RATE
     }
@@ -250,7 +272,7 @@ mod tests {
             let user = Traffic::register(&Registry::new()).unwrap().user("app");
             let mut samples = vec![0; length];
             (0..length * 100 * SAMPLE_RATE as usize)
-                .for_each(|call| samples[call % length] += u32::from(user.begin(0)));
+                .for_each(|call| samples[call % length] += u32::from(user.begin(1, 0)));
             assert!(samples.iter().all(|count| (90..=110).contains(count)), "{samples:?}");
         }
     }
@@ -261,7 +283,7 @@ mod tests {
         let traffic = Traffic::register(&registry).unwrap();
         let _connected = traffic.user("idle");
         traffic.user("gone").refuse();
-        assert_eq!(traffic.end_period().users, [("gone".into(), [1, 1, 0, 0])]);
+        assert_eq!(traffic.end_period().users, [("gone".into(), [1, 1, 0, 0, 0])]);
         tokio::time::advance(2 * IDLE_MAX).await;
         assert_eq!(traffic.end_period().users, []);
         assert!(registry.gather().iter().all(|family| family.get_metric().len() == 1));

@@ -32,6 +32,8 @@ pub(crate) fn why_closed(state: &meta::State) -> Option<&'static str> {
         return Some(
             "the cluster was created with cluster.await_restore, and serves no keys until rushkvctl restore has finished",
         );
+    } else if state.backups.standby().is_some() {
+        return Some("the cluster is a standby, and serves no keys until rushkvctl restore --promote");
     }
     state.backups.is_closed().then_some(
         "the cluster is being restored from a backup, and serves no keys; if rushkvctl restore was interrupted, run it \

@@ -103,7 +103,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("object_store", &["crates/tools/src/backup/location/s3/"]),
     ("lz4_flex", &["crates/storage/src/fjall/salvage/", "crates/tools/src/backup/format.rs"]),
     ("hdrhistogram", &["crates/tools/src/cli/bench/histogram.rs"]),
-    ("chrono", &["crates/tools/src/terminal/"]),
+    ("chrono", &["crates/tools/src/terminal/", "src/cluster/audit/"]),
     ("indicatif", &["crates/tools/src/backup/", "crates/tools/src/terminal/", "crates/tools/src/cli/"]),
     ("axum", &["src/api/http/", "src/api/server/monitoring.rs"]),
     ("prost_reflect", &["src/api/http/", "tests/internal/reference/"]),

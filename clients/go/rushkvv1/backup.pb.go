@@ -1335,7 +1335,8 @@ type Restore struct {
 	// The name of the point in its target, and the time that the tool takes it to have.
 	Point       string `protobuf:"bytes,3,opt,name=point,proto3" json:"point,omitempty"`
 	PointUnixMs uint64 `protobuf:"varint,4,opt,name=point_unix_ms,json=pointUnixMs,proto3" json:"point_unix_ms,omitempty"`
-	// Keys that expire before this time are left out. In milliseconds since the Unix epoch, or 0 to keep all.
+	// Keys that expire before this time are left out. In milliseconds since the Unix epoch, or 0 to keep all. Two values
+	// mark a standby: 1 while it follows the points after this one, and 2 while it is being promoted at this one.
 	ExpiredBeforeUnixMs uint64 `protobuf:"varint,5,opt,name=expired_before_unix_ms,json=expiredBeforeUnixMs,proto3" json:"expired_before_unix_ms,omitempty"`
 	// A hash of the damaged files that are left out, or 0 if there are none.
 	LossesHash    uint64 `protobuf:"fixed64,6,opt,name=losses_hash,json=lossesHash,proto3" json:"losses_hash,omitempty"`

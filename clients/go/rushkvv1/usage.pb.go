@@ -61,9 +61,10 @@ func (*TopRequest) Descriptor() ([]byte, []int) {
 
 type TopResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The busiest first, as in the next two lists.
+	// The busiest first, as in the next two lists. For this order, 16 keys or 16 KiB count like one call.
 	Users []*UserLoad `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`
-	// Up to 20. Keys and partitions are estimated from one call in 32, without scans and watches.
+	// Up to 20. Keys and partitions are estimated from one call in 32, without watches. A range counts for its prefix, and
+	// for no partition.
 	Keys []*KeyLoad `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
 	// Up to 20.
 	Partitions []*PartitionLoad `protobuf:"bytes,3,rep,name=partitions,proto3" json:"partitions,omitempty"`
@@ -149,8 +150,10 @@ type UserLoad struct {
 	// Keys and values from and to the user's clients.
 	ReceivedBytesPerSecond float64 `protobuf:"fixed64,4,opt,name=received_bytes_per_second,json=receivedBytesPerSecond,proto3" json:"received_bytes_per_second,omitempty"`
 	SentBytesPerSecond     float64 `protobuf:"fixed64,5,opt,name=sent_bytes_per_second,json=sentBytesPerSecond,proto3" json:"sent_bytes_per_second,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// The keys that the calls have named, scanned, counted or deleted.
+	KeysPerSecond float64 `protobuf:"fixed64,6,opt,name=keys_per_second,json=keysPerSecond,proto3" json:"keys_per_second,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UserLoad) Reset() {
@@ -218,6 +221,13 @@ func (x *UserLoad) GetSentBytesPerSecond() float64 {
 	return 0
 }
 
+func (x *UserLoad) GetKeysPerSecond() float64 {
+	if x != nil {
+		return x.KeysPerSecond
+	}
+	return 0
+}
+
 type KeyLoad struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The first 256 bytes. Not set if the caller may not read the key.
@@ -226,7 +236,9 @@ type KeyLoad struct {
 	ReadsPerSecond  float64 `protobuf:"fixed64,3,opt,name=reads_per_second,json=readsPerSecond,proto3" json:"reads_per_second,omitempty"`
 	WritesPerSecond float64 `protobuf:"fixed64,4,opt,name=writes_per_second,json=writesPerSecond,proto3" json:"writes_per_second,omitempty"`
 	// The user who has made most of these calls, if there is one, or else one of the users.
-	User          string `protobuf:"bytes,5,opt,name=user,proto3" json:"user,omitempty"`
+	User string `protobuf:"bytes,5,opt,name=user,proto3" json:"user,omitempty"`
+	// The key is the prefix of scans, counts or deletions of ranges. The rates are those of their keys, and the partition is 0.
+	IsPrefix      bool `protobuf:"varint,6,opt,name=is_prefix,json=isPrefix,proto3" json:"is_prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -294,6 +306,13 @@ func (x *KeyLoad) GetUser() string {
 		return x.User
 	}
 	return ""
+}
+
+func (x *KeyLoad) GetIsPrefix() bool {
+	if x != nil {
+		return x.IsPrefix
+	}
+	return false
 }
 
 type PartitionLoad struct {
@@ -937,19 +956,21 @@ const file_rushkv_v1_usage_proto_rawDesc = "" +
 	"partitions\x122\n" +
 	"\n" +
 	"slow_calls\x18\x04 \x03(\v2\x13.rushkv.v1.SlowCallR\tslowCalls\x12)\n" +
-	"\x05nodes\x18\x05 \x03(\v2\x13.rushkv.v1.NodeLoadR\x05nodes\"\xe2\x01\n" +
+	"\x05nodes\x18\x05 \x03(\v2\x13.rushkv.v1.NodeLoadR\x05nodes\"\x8a\x02\n" +
 	"\bUserLoad\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12(\n" +
 	"\x10calls_per_second\x18\x02 \x01(\x01R\x0ecallsPerSecond\x12*\n" +
 	"\x11errors_per_second\x18\x03 \x01(\x01R\x0ferrorsPerSecond\x129\n" +
 	"\x19received_bytes_per_second\x18\x04 \x01(\x01R\x16receivedBytesPerSecond\x121\n" +
-	"\x15sent_bytes_per_second\x18\x05 \x01(\x01R\x12sentBytesPerSecond\"\xb0\x01\n" +
+	"\x15sent_bytes_per_second\x18\x05 \x01(\x01R\x12sentBytesPerSecond\x12&\n" +
+	"\x0fkeys_per_second\x18\x06 \x01(\x01R\rkeysPerSecond\"\xcd\x01\n" +
 	"\aKeyLoad\x12\x15\n" +
 	"\x03key\x18\x01 \x01(\fH\x00R\x03key\x88\x01\x01\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12(\n" +
 	"\x10reads_per_second\x18\x03 \x01(\x01R\x0ereadsPerSecond\x12*\n" +
 	"\x11writes_per_second\x18\x04 \x01(\x01R\x0fwritesPerSecond\x12\x12\n" +
-	"\x04user\x18\x05 \x01(\tR\x04userB\x06\n" +
+	"\x04user\x18\x05 \x01(\tR\x04user\x12\x1b\n" +
+	"\tis_prefix\x18\x06 \x01(\bR\bisPrefixB\x06\n" +
 	"\x04_key\"o\n" +
 	"\rPartitionLoad\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +

@@ -30,9 +30,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type UsageClient interface {
-	// Returns the calls for keys of the last ten seconds, and the slow ones of the last five minutes, from all nodes.
+	// Returns the calls for keys of the last ten seconds, and the slow ones of the last five minutes, from all nodes. A user
+	// without the rule "monitor" gets only its own calls, and of the nodes only those that don't respond.
 	Top(ctx context.Context, in *TopRequest, opts ...grpc.CallOption) (*TopResponse, error)
-	// Returns all quotas with their usage, as the responding node knows them.
+	// Returns all quotas with their usage, as the responding node knows them. A user without the rule "monitor" gets only
+	// those whose keys it may all read, and those that can refuse its writes.
 	ListQuotas(ctx context.Context, in *ListQuotasRequest, opts ...grpc.CallOption) (*ListQuotasResponse, error)
 	// Adds, changes or removes the quota of a prefix. Repeating the call has no effect.
 	SetQuota(ctx context.Context, in *SetQuotaRequest, opts ...grpc.CallOption) (*SetQuotaResponse, error)
@@ -80,9 +82,11 @@ func (c *usageClient) SetQuota(ctx context.Context, in *SetQuotaRequest, opts ..
 // All implementations must embed UnimplementedUsageServer
 // for forward compatibility.
 type UsageServer interface {
-	// Returns the calls for keys of the last ten seconds, and the slow ones of the last five minutes, from all nodes.
+	// Returns the calls for keys of the last ten seconds, and the slow ones of the last five minutes, from all nodes. A user
+	// without the rule "monitor" gets only its own calls, and of the nodes only those that don't respond.
 	Top(context.Context, *TopRequest) (*TopResponse, error)
-	// Returns all quotas with their usage, as the responding node knows them.
+	// Returns all quotas with their usage, as the responding node knows them. A user without the rule "monitor" gets only
+	// those whose keys it may all read, and those that can refuse its writes.
 	ListQuotas(context.Context, *ListQuotasRequest) (*ListQuotasResponse, error)
 	// Adds, changes or removes the quota of a prefix. Repeating the call has no effect.
 	SetQuota(context.Context, *SetQuotaRequest) (*SetQuotaResponse, error)

@@ -47,5 +47,8 @@ pub use etag::Etag;
 pub use keys::Keys;
 pub use trust::Trust;
 pub use txn::{Condition, Op, OpResult, Txn, TxnOutcome};
-pub use values::{Precondition, PutOptions, Record, WatchOptions, exclusions, prefix_end, removed};
+pub use values::{
+    Precondition, PutOptions, Record, STANDBY_FOLLOWS, STANDBY_IS_PROMOTED, WatchOptions, exclusions,
+    prefix_end, removed,
+};
 pub use write::{Action, Outcome, Write};

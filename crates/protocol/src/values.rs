@@ -123,6 +123,10 @@ pub fn removed(info: &v1::InfoResponse) -> Option<&v1::Problem> {
         .find(|problem| exclusions::ALL.contains(&&*problem.reason) && problem.nodes.contains(name))
 }
 
+/// The values of `Restore.expired_before_unix_ms` that mark a standby. As times, they leave out no key.
+pub const STANDBY_FOLLOWS: u64 = 1;
+pub const STANDBY_IS_PROMOTED: u64 = 2;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,6 +5,7 @@
 //! [`admission`](super::admission).
 
 mod counted;
+mod deletes;
 pub(super) mod page_token;
 mod ranges;
 pub(super) mod scan;
@@ -34,6 +35,7 @@ use crate::limits::{BATCH_OPERATIONS_MAX, OPERATION_BYTES, check_key, check_size
 use crate::request::{Attempt, Consistency, Routed, RoutedBatch, Source, WriteBatch};
 use crate::waits::Stopwatch;
 pub(super) use counted::Counted;
+use deletes::Deletes;
 pub(super) use ranges::{Count, DeleteRange};
 pub(super) use scan::FirstPage;
 pub(super) use snapshot::{CloseSnapshot, OpenSnapshot};
@@ -68,7 +70,7 @@ impl<N: Backend> Api<N> {
                 return Err(error).into();
             }
         };
-        if traffic.begin(request.request_bytes()) {
+        if traffic.begin(request.keys().count(), request.request_bytes()) {
             request.keys().for_each(|(key, effect)| self.node.traffic().sample(traffic, key, effect));
         }
         let method = request.method();
@@ -133,9 +135,12 @@ impl Request for (Write, Option<Attempt>) {
         Ok((write, attempt.map(|attempt| bind(attempt, caller))))
     }
 
-    async fn run(self, node: &Arc<impl Backend>, _: &Origin, call: &Call) -> Routed<Outcome> {
+    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, call: &Call) -> Routed<Outcome> {
         let (write, attempt) = self;
-        node.write(write, attempt, call).await
+        let deletes = Deletes::among([Some(&write)]);
+        let done = node.write(write, attempt, call).await;
+        deletes.count(node.traffic(), origin, |_| done.result.as_ref().is_ok_and(|outcome| outcome.existed));
+        done
     }
 }
 
@@ -164,7 +169,13 @@ impl Request for WriteBatch {
         if let Some(early) = admit_batch(count, origin) {
             return early.into();
         }
+        let deletes = Deletes::among(self.ops.iter().map(Some));
         let RoutedBatch { results, leader } = node.write_batch(self, call).await;
+        deletes.count(
+            node.traffic(),
+            origin,
+            |at| matches!(results.get(at), Some(Ok(outcome)) if outcome.existed),
+        );
         if results.len() != count {
             let message = format!("the node returned {} outcomes for {count} operations", results.len());
             return Err(Error::new(Reason::Internal, message)).into();

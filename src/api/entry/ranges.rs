@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::{Counted, Request};
-use crate::access::{Action, Effect};
+use crate::access::{Action, Effect, range_prefix};
 use crate::api::Backend;
 use crate::api::admission::caller::Caller;
 use crate::api::admission::origin::Origin;
@@ -15,6 +15,7 @@ use crate::error::{Error, Result, invalid};
 use crate::kv::Keys;
 use crate::proto::v1;
 use crate::request::{Grouping, Routed};
+use crate::runtime::unix_ms;
 
 #[derive(Debug)]
 pub(in crate::api) struct Count {
@@ -49,8 +50,14 @@ impl Request for Count {
         check_rights(Action::Read, &self.keys, caller).map(|()| self)
     }
 
-    async fn run(self, node: &Arc<impl Backend>, _: &Origin, call: &Call) -> Routed<Self::Response> {
-        node.count(&self.keys, self.grouping, &self.token, call).await.into()
+    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, call: &Call) -> Routed<Self::Response> {
+        let counted = node.count(&self.keys, self.grouping, &self.token, call).await;
+        let traffic = node.traffic();
+        let note = |(response, keys)| {
+            traffic.count_range(origin.traffic(traffic), prefix_of(&self.keys), Effect::Read, keys);
+            response
+        };
+        counted.map(note).into()
     }
 }
 
@@ -90,8 +97,18 @@ impl Request for DeleteRange {
         check_rights(Action::Read, &self.keys, caller).map(|()| self)
     }
 
-    async fn run(self, node: &Arc<impl Backend>, _: &Origin, call: &Call) -> Routed<Self::Response> {
-        node.delete_range(&self.keys, &self.token, call).await.into()
+    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, call: &Call) -> Routed<Self::Response> {
+        let began = unix_ms();
+        let deleted = node.delete_range(&self.keys, &self.token, call).await;
+        let (traffic, prefix) = (node.traffic(), prefix_of(&self.keys));
+        let note = |(response, keys)| {
+            traffic.count_range(origin.traffic(traffic), prefix, Effect::Write, keys);
+            if keys > 0 {
+                traffic.deletions.lock().add(&origin.actor(), prefix, keys, (began, unix_ms()));
+            }
+            response
+        };
+        deleted.map(note).into()
     }
 }
 
@@ -99,6 +116,10 @@ impl Counted for DeleteRange {
     fn method(&self) -> &'static str {
         "DeleteRange"
     }
+}
+
+fn prefix_of(keys: &Keys) -> &[u8] {
+    range_prefix(Some(&keys.start), keys.upper())
 }
 
 fn check_rights(action: Action, keys: &Keys, caller: &Caller) -> Result<()> {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::page_token::Range;
 use super::{Counted, Request};
-use crate::access::{Action, Effect};
+use crate::access::{Action, Effect, range_prefix};
 use crate::api::Backend;
 use crate::api::admission::caller::Caller;
 use crate::api::admission::origin::Origin;
@@ -62,10 +62,10 @@ impl Request for v1::ScanRequest {
         let start = |scan: Scan| {
             let (pages, stream) = mpsc::channel(SCAN_PAGES_AHEAD);
             // The task ends at the end of the range, at the deadline, or when the stream is dropped.
-            tokio::spawn(scan.run(node.clone(), origin.traffic(node.traffic()).clone(), pages));
+            tokio::spawn(scan.run(node.clone(), pages));
             ScanStream { pages: stream, ended: false }
         };
-        Scan::new(&self, origin, call).map(start).into()
+        Scan::new(&self, &**node, origin, call).map(start).into()
     }
 }
 
@@ -93,7 +93,8 @@ impl Request for FirstPage {
     }
 
     async fn run(self, node: &Arc<impl Backend>, origin: &Origin, call: &Call) -> Routed<v1::ScanResponse> {
-        let read = async { Scan::new(&self.scan, origin, call)?.next(&**node, self.bytes_max).await };
+        let read =
+            async { Scan::new(&self.scan, &**node, origin, call)?.next(&**node, self.bytes_max).await };
         read.await.map(|page| page.message).into()
     }
 }
@@ -154,6 +155,7 @@ struct Scan {
     /// How long the node may take to read a page.
     page_timeout: Duration,
     share: Arc<Share>,
+    traffic: Arc<UserTraffic>,
     _grant: Grant,
 }
 
@@ -169,7 +171,7 @@ struct BufferedPage {
 type Page = Result<BufferedPage>;
 
 impl Scan {
-    fn new(request: &v1::ScanRequest, origin: &Origin, call: &Call) -> Result<Scan> {
+    fn new(request: &v1::ScanRequest, node: &impl Backend, origin: &Origin, call: &Call) -> Result<Scan> {
         let range = range(request, &origin.caller)?;
         let bytes = SCAN_BYTES + request.skip_partitions.len() * SKIPPED_BYTES;
         let (consistency, snapshot) = match wire::source(request.consistency, &request.snapshot)? {
@@ -193,11 +195,12 @@ impl Scan {
                 timeout => Duration::from_millis(timeout.into()),
             },
             share: origin.share.clone(),
+            traffic: origin.traffic(node.traffic()).clone(),
             _grant: origin.share.reserve(Resource::Requests, bytes)?,
         })
     }
 
-    async fn run<N: Backend>(mut self, node: Arc<N>, traffic: Arc<UserTraffic>, pages: mpsc::Sender<Page>) {
+    async fn run<N: Backend>(mut self, node: Arc<N>, pages: mpsc::Sender<Page>) {
         loop {
             let since = Stopwatch::start();
             self.call.waits = Arc::default();
@@ -205,8 +208,9 @@ impl Scan {
                 page = self.next(&*node, usize::MAX) => page,
                 () = pages.closed() => return,
             };
-            traffic.respond(page.as_ref().map_or(0, |page| data_bytes(&page.message)), page.as_ref().err());
-            traffic.time("Scan", None, since, &self.call.waits, page.as_ref().err());
+            self.traffic
+                .respond(page.as_ref().map_or(0, |page| data_bytes(&page.message)), page.as_ref().err());
+            self.traffic.time("Scan", None, since, &self.call.waits, page.as_ref().err());
             let last = !matches!(page, Ok(BufferedPage { last: false, .. }));
             // If the client has not read its pages by the deadline, the channel closes early. The stream then reports
             // an error.
@@ -247,6 +251,8 @@ impl Scan {
         });
         page.truncate(fitting.count().max(1));
 
+        let prefix = range_prefix(self.range.start.as_deref(), self.range.end.as_deref());
+        node.traffic().count_range(&self.traffic, prefix, Effect::Read, page.records.len() as u64);
         self.remaining = self.remaining.saturating_sub(page.records.len() as u64);
         let mut page_token = Bytes::new();
         if let Some(end) = page.end() {

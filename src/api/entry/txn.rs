@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use rushkv_protocol::txn::Access;
+use rushkv_protocol::txn::{Access, Op};
 
-use super::{Request, bind, check_rights};
+use super::{Deletes, Request, bind, check_rights};
 use crate::access::{Action, Effect};
 use crate::api::Backend;
 use crate::api::admission::caller::Caller;
@@ -15,7 +15,7 @@ use crate::error::Result;
 use crate::kv::Txn;
 use crate::kv::txn::{response_bytes, shortened};
 use crate::limits::{OPERATION_BYTES, TXN_BYTES};
-use crate::proto::v1::TxnResponse;
+use crate::proto::v1::{TxnResponse, txn_result};
 use crate::request::{Attempt, Routed};
 
 impl Request for (Txn, Option<Attempt>) {
@@ -45,7 +45,18 @@ impl Request for (Txn, Option<Attempt>) {
             Ok(grant) => grant,
             Err(error) => return Err(error).into(),
         };
+        let [then, otherwise] = [true, false].map(|succeeded| {
+            let ops = txn.branch(succeeded).iter();
+            Deletes::among(ops.map(|op| if let Op::Write(write) = op { Some(write) } else { None }))
+        });
         let done = node.txn(txn, attempt, call).await;
+        if let Ok(TxnResponse { succeeded, results, .. }) = &done.result {
+            let existed = |at: usize| {
+                let result = results.get(at).and_then(|result| result.result.as_ref());
+                matches!(result, Some(txn_result::Result::Delete(deleted)) if deleted.existed)
+            };
+            (if *succeeded { then } else { otherwise }).count(node.traffic(), origin, existed);
+        }
         // Results from another node have not been counted yet.
         done.and_then(|response| {
             let bytes = response_bytes(&response);

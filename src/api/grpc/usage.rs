@@ -3,6 +3,7 @@
 use tonic::Request;
 
 use super::{NodeService, RpcResult, respond};
+use crate::access::Action;
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::error::invalid;
@@ -17,6 +18,9 @@ impl Usage for NodeService {
         let top = Clock::of(&request).unary().read(self.node.top.of_cluster()).await;
         let caller = &Origin::of(&request).caller;
         respond(top.map(|mut top| {
+            if !caller.may(Action::Monitor) {
+                keep_own_rows(&mut top, &Origin::of(&request).actor().name);
+            }
             let of_calls = top.slow_calls.iter_mut().map(|call| &mut call.key);
             // A rule that allows the start of a key allows the whole key.
             for key in top.keys.iter_mut().map(|row| &mut row.key).chain(of_calls) {
@@ -26,10 +30,19 @@ impl Usage for NodeService {
         }))
     }
 
-    async fn list_quotas(&self, _: Request<v1::ListQuotasRequest>) -> RpcResult<v1::ListQuotasResponse> {
-        respond(
-            self.node.view.metadata().map(|_| v1::ListQuotasResponse { quotas: self.node.quotas.refresh() }),
-        )
+    async fn list_quotas(
+        &self,
+        request: Request<v1::ListQuotasRequest>,
+    ) -> RpcResult<v1::ListQuotasResponse> {
+        let caller = &Origin::of(&request).caller;
+        let is_visible = |quota: &v1::QuotaUsage| {
+            let prefix = quota.prefix.as_bytes();
+            let limits_writes =
+                caller.login().is_some_and(|it| it.user.rules.allow_some(Action::Write, prefix));
+            caller.may(Action::Monitor) || caller.may_read(prefix) || limits_writes
+        };
+        let visible = |_| self.node.quotas.refresh().into_iter().filter(is_visible).collect();
+        respond(self.node.view.metadata().map(visible).map(|quotas| v1::ListQuotasResponse { quotas }))
     }
 
     async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> RpcResult<v1::SetQuotaResponse> {
@@ -49,4 +62,13 @@ impl Usage for NodeService {
                 .await,
         )
     }
+}
+
+/// The nodes that don't respond stay, because the rates then lack their calls.
+fn keep_own_rows(top: &mut v1::TopResponse, user: &str) {
+    top.users.retain(|row| row.user == user);
+    top.keys.retain(|row| row.user == user);
+    top.slow_calls.retain(|call| call.user == user);
+    top.partitions.clear();
+    top.nodes.retain(|node| !node.is_reachable);
 }

@@ -11,6 +11,7 @@ pub mod problems;
 mod readiness;
 pub mod replicas;
 mod slow_majority;
+mod standby;
 mod tracker;
 
 use std::collections::BTreeMap;
@@ -216,6 +217,7 @@ impl ClusterStatus {
             }
             problems.push(problem.report(&[&name], since));
         }
+        standby::assess(&mut problems, unix_ms());
         problems.extend(self.slow_partitions(&partitions));
         problems.extend(balance::outlier(&partitions));
         problems.extend(balance::busy_leader(&nodes, &partitions).filter(|_| !state.is_splitting()));

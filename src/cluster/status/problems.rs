@@ -206,6 +206,7 @@ impl ClusterStatus {
             let since = self.problem_tracker.since(Subject::Paused);
             problems.push(Problem::new(kinds::MOVES_PAUSED, message).report(&[], since));
         }
+        problems.extend(self.standby_report());
         let backups = cluster.state.backups.problems();
         problems.extend(backups.map(|problem| Problem::new(kinds::BACKUP_FAILING, problem).report(&[], 0)));
         let led = self.led_groups();
@@ -442,7 +443,8 @@ fn restore_problem(backups: &crate::meta::Backups) -> Option<Problem> {
         return Some(Problem::new(kinds::CLUSTER_AWAITS_RESTORE, message));
     }
     let message = "the cluster is being restored from a backup, and serves no keys";
-    backups.is_closed().then(|| Problem::new(kinds::CLUSTER_RESTORING, message))
+    (backups.is_closed() && backups.standby().is_none())
+        .then(|| Problem::new(kinds::CLUSTER_RESTORING, message))
 }
 
 #[cfg(test)]

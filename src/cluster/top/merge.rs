@@ -11,6 +11,12 @@ pub(super) fn calls_of(key: &KeyLoad) -> f64 {
     key.reads_per_second + key.writes_per_second
 }
 
+/// Estimates the work of a user, in calls per second. A key of a batch or a scan is much cheaper than a call of its own.
+fn work_of(user: &UserLoad) -> f64 {
+    let kibibytes = (user.received_bytes_per_second + user.sent_bytes_per_second) / 1024.0;
+    user.calls_per_second + (user.keys_per_second + kibibytes) / 16.0
+}
+
 /// Combines the rows for the same user, key or partition, and sorts all lists.
 pub(super) fn merge(top: &mut TopResponse) {
     let add_user = |sum: &mut UserLoad, more: UserLoad| {
@@ -18,16 +24,22 @@ pub(super) fn merge(top: &mut TopResponse) {
         sum.errors_per_second += more.errors_per_second;
         sum.received_bytes_per_second += more.received_bytes_per_second;
         sum.sent_bytes_per_second += more.sent_bytes_per_second;
+        sum.keys_per_second += more.keys_per_second;
     };
-    combine(&mut top.users, |row| row.user.clone(), add_user, |row| row.calls_per_second);
+    combine(&mut top.users, |row| row.user.clone(), add_user, work_of);
 
     let add_key = |sum: &mut KeyLoad, more: KeyLoad| {
         sum.reads_per_second += more.reads_per_second;
         sum.writes_per_second += more.writes_per_second;
     };
     // The first pass puts the busiest user of each key in front, and the second one keeps its name.
-    combine(&mut top.keys, |row| (row.partition, row.key.clone(), row.user.clone()), add_key, calls_of);
-    combine(&mut top.keys, |row| (row.partition, row.key.clone()), add_key, calls_of);
+    combine(
+        &mut top.keys,
+        |row| (row.partition, row.is_prefix, row.key.clone(), row.user.clone()),
+        add_key,
+        calls_of,
+    );
+    combine(&mut top.keys, |row| (row.partition, row.is_prefix, row.key.clone()), add_key, calls_of);
 
     let add_partition = |sum: &mut PartitionLoad, more: PartitionLoad| {
         sum.calls_per_second += more.calls_per_second;

@@ -167,19 +167,21 @@ impl Top {
 /// Adds what a period contributes to the rates over `seconds`.
 fn add_rows(top: &mut v1::TopResponse, period: &Period, seconds: f64, routing: &RoutingTable) {
     for (user, counts) in &period.users {
-        let [calls, errors, received, sent] = counts.map(|count| count as f64 / seconds);
+        let [calls, errors, received, sent, keys] = counts.map(|count| count as f64 / seconds);
         top.users.push(v1::UserLoad {
             user: user.to_string(),
             calls_per_second: calls,
             errors_per_second: errors,
             received_bytes_per_second: received,
             sent_bytes_per_second: sent,
+            keys_per_second: keys,
         });
     }
     let estimate = |samples: u32| f64::from(samples) * SAMPLE_RATE as f64 / seconds;
     top.keys.extend(period.samples.keys.0.iter().map(|(key, samples)| v1::KeyLoad {
         key: Some(key.start.clone()),
-        partition: routing.partition_of(key.hash).0,
+        partition: if key.is_prefix { 0 } else { routing.partition_of(key.hash).0 },
+        is_prefix: key.is_prefix,
         reads_per_second: estimate(samples.reads),
         writes_per_second: estimate(samples.writes),
         user: samples.user.to_string(),

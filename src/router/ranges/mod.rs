@@ -47,14 +47,14 @@ pub struct Ranges {
 }
 
 impl Ranges {
-    /// Begins or continues a count of keys that have been [checked](Keys::check).
+    /// Begins or continues a count of keys that have been [checked](Keys::check). Also returns how many this call has found.
     pub async fn count(
         &self,
         keys: &Keys,
         grouping: Option<Grouping>,
         token: &[u8],
         call: &Call,
-    ) -> Result<v1::CountResponse> {
+    ) -> Result<(v1::CountResponse, u64)> {
         let _running = self.metadata.enter_at_version(VERSION_6, call).await?;
         let cluster = self.leaders.view.require_cluster()?;
         let mut walk = Walk::new(&cluster.state.cluster_id, keys, Purpose::Count(grouping.clone()));
@@ -62,23 +62,33 @@ impl Ranges {
             walk.resume(token)?;
         }
         let request = |_: &Walk, _: &Leg, stretch| peer::Count { stretch, grouping: grouping.clone() };
+        let before = walk.amount().keys;
         let prefixes = self.advance(&mut walk, COUNTED_TOGETHER, request, call).await?;
         let to_wire =
             |(prefix, Amount { keys, bytes })| v1::PrefixCount { prefix, key_count: keys, data_bytes: bytes };
         let Amount { keys: key_count, bytes: data_bytes } = walk.amount();
         let prefixes = prefixes.into_iter().map(to_wire).collect();
-        Ok(v1::CountResponse { key_count, data_bytes, prefixes, page_token: walk.token() })
+        Ok((
+            v1::CountResponse { key_count, data_bytes, prefixes, page_token: walk.token() },
+            key_count.saturating_sub(before),
+        ))
     }
 
     /// Continues a deletion of keys that have been [checked](Keys::check). Without a token, it only takes the marks: a client
-    /// that has lost the response could not tell which keys are newer than its first attempt.
-    pub async fn delete(&self, keys: &Keys, token: &[u8], call: &Call) -> Result<v1::DeleteRangeResponse> {
+    /// that has lost the response could not tell which keys are newer than its first attempt. Also returns how many keys
+    /// this call has deleted.
+    pub async fn delete(
+        &self,
+        keys: &Keys,
+        token: &[u8],
+        call: &Call,
+    ) -> Result<(v1::DeleteRangeResponse, u64)> {
         let _running = self.metadata.enter_at_version(VERSION_6, call).await?;
         let cluster = self.leaders.view.require_cluster()?;
         let mut walk = Walk::new(&cluster.state.cluster_id, keys, Purpose::Delete);
         if token.is_empty() {
             let marked = self.leaders.repeat(Rule::Range, call, || self.mark(walk.clone(), call)).await?;
-            return Ok(v1::DeleteRangeResponse { deleted: 0, page_token: marked.token() });
+            return Ok((v1::DeleteRangeResponse { deleted: 0, page_token: marked.token() }, 0));
         }
         walk.resume(token)?;
         let request = |walk: &Walk, leg: &Leg, stretch| peer::Delete {
@@ -86,8 +96,10 @@ impl Ranges {
             mark: leg.mark,
             id: walk.request_id(leg),
         };
+        let before = walk.amount().keys;
         self.advance(&mut walk, 1, request, call).await?;
-        Ok(v1::DeleteRangeResponse { deleted: walk.amount().keys, page_token: walk.token() })
+        let deleted = walk.amount().keys;
+        Ok((v1::DeleteRangeResponse { deleted, page_token: walk.token() }, deleted.saturating_sub(before)))
     }
 
     async fn mark(&self, mut walk: Walk, call: &Call) -> Result<Walk> {

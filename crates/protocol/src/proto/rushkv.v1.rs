@@ -5335,10 +5335,11 @@ pub mod maintenance_server {
 pub struct TopRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TopResponse {
-    /// The busiest first, as in the next two lists.
+    /// The busiest first, as in the next two lists. For this order, 16 keys or 16 KiB count like one call.
     #[prost(message, repeated, tag = "1")]
     pub users: ::prost::alloc::vec::Vec<UserLoad>,
-    /// Up to 20. Keys and partitions are estimated from one call in 32, without scans and watches.
+    /// Up to 20. Keys and partitions are estimated from one call in 32, without watches. A range counts for its prefix, and
+    /// for no partition.
     #[prost(message, repeated, tag = "2")]
     pub keys: ::prost::alloc::vec::Vec<KeyLoad>,
     /// Up to 20.
@@ -5365,6 +5366,9 @@ pub struct UserLoad {
     pub received_bytes_per_second: f64,
     #[prost(double, tag = "5")]
     pub sent_bytes_per_second: f64,
+    /// The keys that the calls have named, scanned, counted or deleted.
+    #[prost(double, tag = "6")]
+    pub keys_per_second: f64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KeyLoad {
@@ -5380,6 +5384,9 @@ pub struct KeyLoad {
     /// The user who has made most of these calls, if there is one, or else one of the users.
     #[prost(string, tag = "5")]
     pub user: ::prost::alloc::string::String,
+    /// The key is the prefix of scans, counts or deletions of ranges. The rates are those of their keys, and the partition is 0.
+    #[prost(bool, tag = "6")]
+    pub is_prefix: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PartitionLoad {
@@ -5593,7 +5600,8 @@ pub mod usage_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Returns the calls for keys of the last ten seconds, and the slow ones of the last five minutes, from all nodes.
+        /// Returns the calls for keys of the last ten seconds, and the slow ones of the last five minutes, from all nodes. A user
+        /// without the rule "monitor" gets only its own calls, and of the nodes only those that don't respond.
         pub async fn top(
             &mut self,
             request: impl tonic::IntoRequest<super::TopRequest>,
@@ -5612,7 +5620,8 @@ pub mod usage_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Usage", "Top"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns all quotas with their usage, as the responding node knows them.
+        /// Returns all quotas with their usage, as the responding node knows them. A user without the rule "monitor" gets only
+        /// those whose keys it may all read, and those that can refuse its writes.
         pub async fn list_quotas(
             &mut self,
             request: impl tonic::IntoRequest<super::ListQuotasRequest>,
@@ -5676,12 +5685,14 @@ pub mod usage_server {
     /// Generated trait containing gRPC methods that should be implemented for use with UsageServer.
     #[async_trait]
     pub trait Usage: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns the calls for keys of the last ten seconds, and the slow ones of the last five minutes, from all nodes.
+        /// Returns the calls for keys of the last ten seconds, and the slow ones of the last five minutes, from all nodes. A user
+        /// without the rule "monitor" gets only its own calls, and of the nodes only those that don't respond.
         async fn top(
             &self,
             request: tonic::Request<super::TopRequest>,
         ) -> std::result::Result<tonic::Response<super::TopResponse>, tonic::Status>;
-        /// Returns all quotas with their usage, as the responding node knows them.
+        /// Returns all quotas with their usage, as the responding node knows them. A user without the rule "monitor" gets only
+        /// those whose keys it may all read, and those that can refuse its writes.
         async fn list_quotas(
             &self,
             request: tonic::Request<super::ListQuotasRequest>,
@@ -7225,7 +7236,8 @@ pub struct Restore {
     pub point: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
     pub point_unix_ms: u64,
-    /// Keys that expire before this time are left out. In milliseconds since the Unix epoch, or 0 to keep all.
+    /// Keys that expire before this time are left out. In milliseconds since the Unix epoch, or 0 to keep all. Two values
+    /// mark a standby: 1 while it follows the points after this one, and 2 while it is being promoted at this one.
     #[prost(uint64, tag = "5")]
     pub expired_before_unix_ms: u64,
     /// A hash of the damaged files that are left out, or 0 if there are none.

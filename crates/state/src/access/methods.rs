@@ -158,9 +158,10 @@ pub const METHODS: &[Method] = {
         row("/rushkv.v1.Peer/Hello",                   Nodes,       Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Peer/Prepare",                 Nodes,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Transport/Exchange",           Nodes,       Write, Small, Transport, Duplex),
-        row("/rushkv.v1.Usage/ListQuotas",             Monitor,     Read,  Small, Calls,     Unary),
+        // Without the monitor right, ListQuotas and Top show only the share of the caller.
+        row("/rushkv.v1.Usage/ListQuotas",             AnyUser,     Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Usage/SetQuota",               ChangeUsers, Write, Small, Calls,     Unary),
-        row("/rushkv.v1.Usage/Top",                    Monitor,     Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Usage/Top",                    AnyUser,     Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Users/AddToken",               ChangeUsers, Write, Small, Calls,     Unary),
         row("/rushkv.v1.Users/AddUser",                ChangeUsers, Write, Small, Calls,     Unary),
         row("/rushkv.v1.Users/ApplyUsers",             ChangeUsers, Write, Small, Calls,     Unary),

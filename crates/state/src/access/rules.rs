@@ -213,6 +213,11 @@ impl Rules {
         })
     }
 
+    /// Returns whether the action is allowed for at least one key with this prefix.
+    pub fn allow_some(&self, action: Action, prefix: &[u8]) -> bool {
+        self.of(action).any(|rule| prefix.starts_with(&rule.prefix) || rule.prefix.starts_with(prefix))
+    }
+
     /// Returns whether these rules allow all that `other` allows.
     pub fn include(&self, other: &Rules) -> bool {
         other.rights().all(|(action, prefix)| self.allow_key(action, prefix))

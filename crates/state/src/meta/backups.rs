@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use rushkv_base::limits::ANCESTORS_MAX;
+use rushkv_protocol::STANDBY_FOLLOWS;
 
 use super::{QuotaLimits, Revocations, Settings, State, User};
 
@@ -147,6 +148,11 @@ impl Backups {
     /// Returns whether all partitions are closed to clients.
     pub fn is_closed(&self) -> bool {
         self.awaits_restore || self.restore.is_some()
+    }
+
+    /// Returns the restore that has begun a standby, until its promotion.
+    pub fn standby(&self) -> Option<&Restore> {
+        self.restore.as_ref().filter(|restore| restore.expired_before == STANDBY_FOLLOWS)
     }
 
     /// Returns the point that was reported last, among those that are not known to be lost.

@@ -10,6 +10,7 @@ use super::health;
 use crate::terminal::table::{self, Column, column};
 use crate::terminal::{Cell, Fault, Format, Outcome, Printer, text};
 use rushkv_client::Client;
+use rushkv_protocol::pattern;
 use rushkv_protocol::proto::v1;
 use rushkv_protocol::rpc::Kind;
 use rushkv_protocol::safe_retries::may_retry;
@@ -20,7 +21,9 @@ pub const HELP: &str = "Examples:
   rushkvctl top -o json | jq '.keys[0]'
 
 On a terminal, the tables are drawn again every 2 s. Rates are means over the last 10 s.
-Those of keys and partitions are estimated from one call in 32. A call counts for the node that received it.
+Users are ranked by their work: their calls, their keys and their bytes. Without the rule monitor, you see only your own.
+The rates of keys and partitions are estimated from one call in 32. A call counts for the node that received it.
+A hot key that ends with * is the prefix of scans, counts or deletions, and has the rate of their keys.
 If a node does not respond, its calls are missing, and the command exits with 5.
 A key that you may not read is shown as (hidden); the rule 'read *' shows all.
 
@@ -190,17 +193,24 @@ fn user(row: &v1::UserLoad) -> Row {
         (column("ERRORS/S", "errors_per_second"), rate(row.errors_per_second)),
         (column("IN/S", "received_bytes_per_second"), Cell::Size(row.received_bytes_per_second as u64)),
         (column("OUT/S", "sent_bytes_per_second"), Cell::Size(row.sent_bytes_per_second as u64)),
+        (column("KEYS/S", "keys_per_second"), rate(row.keys_per_second)),
     ]
 }
 
 fn key(row: &v1::KeyLoad, format: Format) -> Row {
-    vec![
-        (column("HOT KEY", "key"), key_cell(row.key.as_ref(), format)),
+    let pattern = row.key.as_ref().filter(|_| row.is_prefix).map(|prefix| pattern::show(prefix).into());
+    let mut cells = vec![
+        (column("HOT KEY", "key"), key_cell(pattern.as_ref().or(row.key.as_ref()), format)),
         (column("READS/S", "reads_per_second"), rate(row.reads_per_second)),
         (column("WRITES/S", "writes_per_second"), rate(row.writes_per_second)),
-        (column("PARTITION", "partition"), Cell::Number(row.partition.into())),
+        (
+            column("PARTITION", "partition"),
+            if row.is_prefix { Cell::Missing } else { Cell::Number(row.partition.into()) },
+        ),
         (column("MAIN USER", "user"), Cell::name(&row.user)),
-    ]
+    ];
+    cells.extend((format == Format::Json).then_some((column("", "is_prefix"), Cell::Flag(row.is_prefix))));
+    cells
 }
 
 fn partition(row: &v1::PartitionLoad) -> Row {

@@ -7,7 +7,7 @@ use crate::problem::kinds::{self, Kind};
 use crate::proto::v1;
 
 /// Problems that do not affect availability. Scripts must not wait for an operator to solve them.
-const HARMLESS: [Kind; 10] = [
+const HARMLESS: [Kind; 12] = [
     kinds::BACKUP_OVERDUE,
     kinds::CLOCKS_DIFFER,
     kinds::LEADER_BUSY,
@@ -15,6 +15,8 @@ const HARMLESS: [Kind; 10] = [
     kinds::NODE_DRAINED,
     kinds::NOT_SECURED,
     kinds::QUOTA_EXCEEDED,
+    kinds::STANDBY,
+    kinds::STANDBY_BEHIND,
     kinds::TLS_NOT_UPDATED,
     kinds::TOKEN_EXPIRING,
     kinds::ZONE_LOSS_NOT_TOLERATED,

@@ -58,7 +58,11 @@ async fn delete_one_range(rng: &Rng, prefix: String, size: u64) {
     let step = |token: Bytes| {
         let range = range.clone();
         async move |it: Process, deadline| {
-            it.router.ranges.delete(&range, &token, &client_call(deadline)).await
+            it.router
+                .ranges
+                .delete(&range, &token, &client_call(deadline))
+                .await
+                .map(|(response, _)| response)
         }
     };
     let first = call(rng, step(Bytes::new())).await.page_token;
@@ -100,7 +104,11 @@ async fn count(rng: &Rng, range: &Keys) -> u64 {
     loop {
         let range = range.clone();
         let response = call(rng, async move |it: Process, deadline| {
-            it.router.ranges.count(&range, None, &token, &client_call(deadline)).await
+            it.router
+                .ranges
+                .count(&range, None, &token, &client_call(deadline))
+                .await
+                .map(|(response, _)| response)
         })
         .await;
         token = response.page_token;

@@ -1,4 +1,7 @@
-//! Records events in the audit log that must not wait for group 0: compactions, and changes to the cluster secret.
+//! Records events in the audit log that must not wait for group 0: large deletions, compactions, and changes to the
+//! cluster secret.
+
+mod deletions;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,13 +10,15 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::error::Reason;
-use crate::meta::{Actor, Command};
+use crate::meta::{Actor, AuditEntry, Command};
 use crate::replicas::Local;
 use crate::router::Router;
 use crate::router::cluster_version::COMMIT_TIMEOUT;
+use crate::runtime::unix_ms;
 use crate::supervisor::{Ending, Pulse};
 use crate::tls::Tls;
-use crate::view::ClusterView;
+use crate::traffic::Traffic;
+use crate::view::{Cluster, ClusterView};
 
 /// Maximum number of events that wait for group 0.
 const EVENTS_MAX: usize = 64;
@@ -80,6 +85,22 @@ pub(crate) async fn watch_secrets(audit: Arc<Audit>, pulse: Pulse, tls: Arc<Tls>
 }
 
 impl Audit {
+    /// Records the large deletions that are due. Routine ones only get a line in the log of this node.
+    pub(crate) fn record_deletions(&self, traffic: &Traffic) {
+        let due = traffic.deletions.lock().take(unix_ms());
+        for deletion in due {
+            let entry = AuditEntry::new(0, deletion.by.clone(), &deletions::describe(&deletion));
+            let is_routine = |it: Arc<Cluster>| deletions::is_routine(&entry, it.state.audit_log.iter());
+            let is_routine = self.view.cluster().is_some_and(is_routine);
+            let AuditEntry { actor, action, .. } = entry;
+            if is_routine {
+                tracing::info!(target: "audit", user = actor.name, client = actor.address, action, "routine deletion");
+            } else {
+                self.record(actor, action);
+            }
+        }
+    }
+
     /// Logs an event, and adds it to the audit log as soon as group 0 has a leader.
     pub(crate) fn record(&self, actor: Actor, action: String) {
         tracing::info!(target: "audit", user = actor.name, client = actor.address, action, "proposing an entry");
