@@ -256,6 +256,7 @@ groups:
               unless on (job, instance) rushkv_cluster_has_leader == 0
             ) > 120
             and max by (job) (rushkv_node_keys) > 0
+            unless max by (job) (max_over_time(rushkv_node_standby_lag_seconds[5m])) > 0
           )
           or max by (job) (rushkv_cluster_backup_failing_targets unless on (job, instance) rushkv_cluster_has_leader == 0) > 0
         for: 2m
@@ -264,6 +265,16 @@ groups:
           summary: "The cluster {{ $labels.job }} has no recent backup that can be restored"
           description: "Replicas do not protect against deleted keys, or against the loss of the whole cluster."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvbackupoverdue
+
+      # The smallest lag counts, because a node that is catching up with the others says nothing about the follower.
+      - alert: RushKVStandbyBehind
+        expr: min by (job) (rushkv_node_standby_lag_seconds > 0) > 300
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The standby {{ $labels.job }} is {{ $value | humanizeDuration }} behind"
+          description: "A promotion would take longer, or lose all writes since then."
+          runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvstandbybehind
 
       # Without a token, a secured node exports only the fullest quota and the earliest expiry, and no names.
       - alert: RushKVQuotaAlmostFull

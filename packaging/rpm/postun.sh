@@ -12,7 +12,7 @@ if [ -d /run/systemd/system ]; then
                 echo "rushkv: this node leads no partitions until you run: rushkvctl node undrain"
             fi
         fi
-        systemctl try-restart rushkv.service rushkv-backup.service >/dev/null 2>&1 || :
+        systemctl try-restart rushkv.service rushkv-backup.service rushkv-standby.service >/dev/null 2>&1 || :
     fi
 fi
 if [ "$1" -eq 0 ] && [ -d /var/lib/rushkv ]; then

@@ -1,5 +1,7 @@
 //! Backs up and restores real nodes, to directories. `tests/system/python/test_backup.py` does the same with S3.
 
+mod history;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};

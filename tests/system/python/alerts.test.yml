@@ -458,6 +458,23 @@ tests:
           - labels: 'ALERTS{alertname="RushKVBackupOverdue", alertstate="firing", severity="warning", job="ahead"}'
             value: 1
 
+  - name: one standby follows and needs no backup of its own, and one has stopped
+    interval: 1m
+    input_series:
+      - {series: 'up{job="rushkv", instance="kv1"}', values: '1x30'}
+      - {series: 'rushkv_node_standby_lag_seconds{job="rushkv", instance="kv1"}', values: '8x30'}
+      - {series: 'rushkv_node_standby_lag_seconds{job="rushkv", instance="kv2"}', values: '900x30'}
+      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="rushkv", instance="kv1"}', values: '0x30'}
+      - {series: 'rushkv_cluster_backup_interval_seconds{job="rushkv", instance="kv1"}', values: '10x30'}
+      - {series: 'rushkv_node_keys{job="rushkv", instance="kv1"}', values: '1x30'}
+      - {series: 'rushkv_node_standby_lag_seconds{job="stopped", instance="kv1"}', values: '0+60x30'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - labels: 'ALERTS{alertname="RushKVStandbyBehind", alertstate="firing", severity="warning", job="stopped"}'
+            value: 1
+
   - name: one quota is almost full, and one token expires soon
     interval: 1m
     input_series:

@@ -388,6 +388,23 @@ def backup(subtests, node):
         assert user in machine.run(["rushkvctl", "audit"]).stdout, f"{user} is not in the audit log"
 
 
+def standby(subtests, node):
+    """The node becomes the standby of its former self."""
+    machine = node.machine
+    with subtests.test("rushkv-standby.service needs only the files of the backup service, and ends at the promotion"):
+        node.systemctl("stop", UNIT, timeout=70)
+        machine.run(["mv", DATA, f"{DATA}.first"])
+        machine.put(OVERRIDE, "cluster.await_restore = true\n")
+        machine.run(["sed", "-i", "s|^#RUSHKV_URL=|RUSHKV_URL=of-the-first-site|", "/etc/rushkv/backup.env"])
+        node.systemctl("start", UNIT)
+        node.systemctl("start", "rushkv-standby")
+        poll("it follows", lambda: " s behind" in machine.run(["rushkvctl", "cluster", "health"], ok=None).stdout, 60)
+        machine.run(["rushkvctl", "restore", "/mnt/backups", "--promote"])
+        node.expect_value("first", "word")
+        poll("it has ended", lambda: machine.show("rushkv-standby", "ActiveState")["ActiveState"] == "inactive", 60)
+        machine.run(["rm", "-r", f"{DATA}.first", OVERRIDE])
+
+
 def test_the_life_of_the_package(subtests, machine):
     node = Service(machine)
     install(subtests, node)
@@ -400,4 +417,5 @@ def test_the_life_of_the_package(subtests, machine):
     stop(subtests, node)
     secure(subtests, node)
     backup(subtests, node)
+    standby(subtests, node)
     remove(subtests, node)

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rushkv_protocol::units;
+use rushkv_protocol::{shell, units};
 
 use crate::terminal::text;
 
@@ -13,6 +13,8 @@ pub const BACKUP_EXAMPLES: &str = "Examples:
   rushkvctl backup create /mnt/backups/rushkv
   rushkvctl backup run s3://backups/rushkv --keep 7d
   rushkvctl backup list s3://backups/rushkv
+  rushkvctl backup history s3://backups/rushkv --prefix orders/ --from 2h
+  rushkvctl backup history s3://backups/rushkv --key config/limits
   rushkvctl backup verify s3://backups/rushkv && echo intact
 
 create, run and prune need the rule `backup`, which reads all data; forget needs `admin`. The others need no cluster.
@@ -23,9 +25,12 @@ pub const RESTORE_EXAMPLES: &str = "Examples:
   rushkvctl restore s3://backups/rushkv
   rushkvctl restore s3://backups/rushkv --at 2026-12-24T18:00:00Z --dry-run
   rushkvctl restore s3://backups/rushkv --at 10m --prefix orders/
+  rushkvctl restore s3://backups/rushkv --prefix orders/ --undo 20m..10m --only deletes
+  rushkvctl restore s3://backups/rushkv --follow
+  rushkvctl restore s3://backups/rushkv --promote
 
 Without --prefix, the cluster must have no keys, and you need the rules `admin` and `write *`.
-If a restore is interrupted, run it again.";
+With it, you need `read` and `write` for that prefix. If a restore, an undo or a promotion is interrupted, run it again.";
 
 #[derive(Debug, Clone, PartialEq, clap::Subcommand)]
 pub enum Command {
@@ -43,6 +48,8 @@ pub enum Command {
     List(Place),
     /// Show what a restore would bring back
     Show(PointInTime),
+    /// Show the values that a key has had, or what was put, deleted and expired below a prefix
+    History(History),
     /// Read all backups, and compare them with the hashes that the cluster computed
     Verify(Place),
     /// Remove old and incomplete backups, but never the newest intact one
@@ -67,6 +74,40 @@ pub struct Place {
     pub target: String,
     #[command(flatten)]
     pub key: KeyArgs,
+}
+
+impl Place {
+    /// Returns the words for a command that a hint suggests.
+    pub fn as_typed(&self) -> String {
+        let key = self.key.key_file.iter().map(|file| format!(" --key-file {}", shell::path(file)));
+        let flags = key.chain(self.key.no_key.then(|| " --no-key".into()));
+        std::iter::once(shell::path(&self.target)).chain(flags).collect()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, clap::Args)]
+#[command(group(clap::ArgGroup::new("selection").required(true)))]
+pub struct History {
+    #[command(flatten)]
+    pub place: Place,
+    /// List the values of this key
+    #[arg(long = "key", id = "wanted_key", value_name = "KEY", group = "selection")]
+    pub key: Option<OsString>,
+    /// Count the changes of the keys with this prefix between each two points; '' stands for all keys
+    #[arg(long, group = "selection")]
+    pub prefix: Option<OsString>,
+    /// List the single changes below the prefix instead
+    #[arg(long, conflicts_with = "wanted_key")]
+    pub keys: bool,
+    /// Start at this time: 2026-12-24T18:00:00Z, or 10m for ten minutes ago [default: the oldest point]
+    #[arg(long, value_name = "TIME", value_parser = text::past)]
+    pub from: Option<u64>,
+    /// End at this time [default: the newest point]
+    #[arg(long, value_name = "TIME", value_parser = text::past)]
+    pub to: Option<u64>,
+    /// List at most this many changes, the newest ones, and at most 16 MiB
+    #[arg(long, value_name = "COUNT", default_value = "100", value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
+    pub limit: usize,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, clap::Args)]
@@ -179,9 +220,43 @@ pub struct Restore {
     /// Also replace the keys that exist
     #[arg(long, requires = "prefix")]
     pub overwrite: bool,
-    /// Don't ask before overwriting all keys, or from a point that is more than a day older than --at, or than now
+    /// Take back the changes below the prefix between two times, but no later ones: 20m..10m, or 20m.. up to now
+    #[arg(long, value_name = "FROM..TO", value_parser = window, requires = "prefix")]
+    #[arg(conflicts_with_all = ["at", "backup", "salvage", "into", "overwrite"])]
+    pub undo: Option<Window>,
+    /// Take back only the deletes: each key gets the value that it had just before
+    #[arg(long, value_name = "KIND", requires = "undo")]
+    pub only: Option<Only>,
+    /// Keep the cluster at the newest point, as a standby that serves no keys
+    #[arg(long, conflicts_with_all = ["at", "backup", "dry_run", "keep_ttl", "salvage", "prefix"])]
+    pub follow: bool,
+    /// Bring a standby to the newest point, and let it serve
+    #[arg(long, conflicts_with_all = ["at", "backup", "dry_run", "replace", "prefix", "follow"])]
+    pub promote: bool,
+    /// Don't ask before an undo, before overwriting all keys, or from a point that is more than a day older than --at, or than now
     #[arg(long, short = 'y')]
     pub yes: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Only {
+    Deletes,
+}
+
+/// Two times, in milliseconds since the Unix epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Window {
+    pub from: u64,
+    pub to: u64,
+}
+
+fn window(text: &str) -> Result<Window, String> {
+    let (from, to) = text.split_once("..").ok_or("use two times with .. between them, such as 20m..10m")?;
+    let to = if to.trim().is_empty() { text::unix_ms() } else { text::past(to)? };
+    let from = text::past(from)?;
+    (from < to)
+        .then_some(Window { from, to })
+        .ok_or_else(|| "the earlier time must come first, as in 20m..10m".into())
 }
 
 fn rate(text: &str) -> Result<u64, String> {

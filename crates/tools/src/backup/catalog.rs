@@ -163,9 +163,23 @@ pub struct Catalog {
 impl Catalog {
     /// With `wanted`, the target is taken to be that of this backup.
     pub async fn read(target: &Target, wanted: Option<&str>) -> Result<Catalog> {
+        Catalog::read_again(target, wanted, &[]).await
+    }
+
+    /// Lists only the backups that may have grown, because a week has over 100,000 files.
+    pub async fn refresh(&mut self) -> Result<()> {
+        *self = Catalog::read_again(&self.target, None, &self.backups).await?;
+        Ok(())
+    }
+
+    async fn read_again(target: &Target, wanted: Option<&str>, known: &[Backup]) -> Result<Catalog> {
         let mut identity = Identity::read(target, wanted).await?;
-        let listings = stream::iter(identity.backups.clone())
-            .map(|name| async move { Backup::read(target, &name).await });
+        let listings = stream::iter(identity.backups.clone()).map(|name| async move {
+            match known.iter().find(|backup| backup.name == name && backup.end.is_some()) {
+                Some(ended) => Ok(ended.clone()),
+                None => Backup::read(target, &name).await,
+            }
+        });
         let listings: Vec<Result<Backup>> = listings.buffered(LISTINGS_MAX).collect().await;
         let mut backups = Vec::new();
         for (name, listing) in identity.backups.iter().zip(listings) {
@@ -199,6 +213,16 @@ impl Catalog {
     /// Returns the points of a backup with their dates, oldest first.
     pub fn points_of<'a>(&'a self, backup: &'a BackupName) -> impl DoubleEndedIterator<Item = &'a Dated> {
         self.timeline.0.iter().filter(move |point| point.name.backup == *backup)
+    }
+
+    pub fn newest(&self) -> Result<&Dated> {
+        self.select(&PointInTime::default())
+    }
+
+    /// Returns whether a point is of a runner that has not ended its backup. It may have been killed.
+    pub fn is_continuous(&self, point: &Dated) -> bool {
+        let is_open = |backup: &Backup| backup.name == point.name.backup && !backup.is_finished();
+        point.name.interval_ms > 0 && self.backups.iter().any(is_open)
     }
 
     /// Returns the last point that the flags allow.

@@ -7,6 +7,7 @@
 //!   responses, [`upload`] stores them, and [`report`] tells the cluster.
 //! - Reading: [`identity`] says which target this is, the [`catalog`] what it holds, and the [`timeline`] in which order.
 //!   [`inspect`], [`prune`] and [`mod@restore`] act on that, once [`verify`] has read the files.
+//! - Changes over time: the [`chain`] joins the backups, for [`history`], for an undo and for a standby.
 //! - Files: a [`Target`] stores them. [`names`], [`mod@format`] and [`key`] make them impossible to forge.
 //!
 //! # Errors
@@ -24,8 +25,10 @@
 pub mod args;
 mod capture;
 mod catalog;
+mod chain;
 mod create;
 mod format;
+mod history;
 mod identity;
 mod inspect;
 mod key;
@@ -49,6 +52,7 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use rushkv_client::Client;
 use rushkv_client::error::{Error, Reason};
+use rushkv_protocol::partitioning;
 use rushkv_protocol::proto::v1;
 use tokio::time::{Instant, sleep};
 
@@ -70,6 +74,7 @@ pub async fn run(command: Command, common: &Common, printer: &mut Printer) -> Ou
         Command::Run(args) => Box::pin(runner::run(args, common.client()?, printer)).await,
         Command::List(place) => inspect::list(&Target::open(&place)?, printer).await,
         Command::Show(point) => inspect::show(&point, printer).await,
+        Command::History(args) => Box::pin(history::show(args, printer)).await,
         Command::Verify(place) => inspect::verify(&Target::open(&place)?, printer).await,
         Command::Prune(args) => prune::command(args, &common.client()?, printer).await,
         Command::Forget { target } => forget(target, &common.client()?, printer).await,
@@ -119,6 +124,12 @@ fn key_count(cut: &v1::Cut) -> u64 {
 
 fn data_bytes(cut: &v1::Cut) -> u64 {
     cut.partitions.iter().map(|partition| partition.data_bytes).fold(0, u64::saturating_add)
+}
+
+/// Returns the index of the partition that holds a key.
+fn place_of(partitions: &[v1::PartitionState], key: &[u8]) -> usize {
+    let hash = partitioning::hash(key);
+    partitions.partition_point(|partition| partition.last_hash < hash)
 }
 
 /// Describes the cluster without delaying its writes.

@@ -117,7 +117,14 @@ pub struct PointName {
     pub position: Position,
 }
 
+/// Orders points by the history of their clusters.
+pub type Order<'a> = (u32, Position, &'a BackupName, u64);
+
 impl PointName {
+    pub fn order(&self) -> Order<'_> {
+        (self.backup.term, self.position, &self.backup, self.number)
+    }
+
     pub fn file(&self, key: &Key) -> String {
         sign(key, &format!("{}/{}", self.backup, self.fields())) + ".point"
     }

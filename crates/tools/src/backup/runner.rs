@@ -21,11 +21,11 @@ use super::create::{NOTES_MAX, until_signal, with_notes};
 use super::format::Segment;
 use super::identity::Identity;
 use super::location::Target;
-use super::names::{BackupName, PointName, TargetId};
+use super::names::{BackupName, PointName, Position, TargetId};
 use super::report::Reporter;
 use super::schedule::{Action, Jobs, Removals, Schedule};
 use super::timeline::Aging;
-use super::{Result, describe, key, patiently, prune, random, upload};
+use super::{PATIENCE, Result, describe, key, patiently, prune, random, upload};
 use crate::terminal::{Fault, Outcome, Printer, text};
 
 /// A lease lasts for 30 seconds.
@@ -137,6 +137,20 @@ struct Job {
     task: JoinHandle<Result<()>>,
     started: Instant,
     reported: Option<PointName>,
+    /// The first point that was reported, and when.
+    first: Option<(Position, Instant)>,
+}
+
+impl Job {
+    /// Returns whether an older backup can end, because it has reached the first point of this one. The history then has no
+    /// gap. One that gets no further point must not hold up the removal of its files.
+    fn replaces(&self, older: &Job, interval: Duration) -> bool {
+        self.first.is_some_and(|(first, at)| {
+            let overlaps =
+                older.reported.as_ref().is_none_or(|last| last.position.revisions >= first.revisions);
+            overlaps || older.task.is_finished() || at.elapsed() > interval + PATIENCE
+        })
+    }
 }
 
 /// What the cluster says about the target.
@@ -200,7 +214,7 @@ impl Runner {
         Ok(())
     }
 
-    /// Keeps one backup running. A new one replaces it only once it has a point, so that there is no gap.
+    /// Keeps one backup running. A new one replaces it only once they overlap, so that there is no gap.
     async fn supervise(&self, jobs: &mut Vec<Job>) -> Result<Infallible> {
         let mut schedule = Schedule::new(Instant::now());
         // Until there is a new point, the cluster relies on that of an earlier runner.
@@ -212,8 +226,12 @@ impl Runner {
             if self.report_points(jobs, &mut status).await? {
                 schedule.succeeded(Instant::now());
             }
-            let replaced = jobs.iter().rposition(|job| job.reported.is_some()).unwrap_or(0);
-            end_all(jobs.drain(..replaced).collect()).await;
+            while let [older, newer, ..] = &jobs[..]
+                && newer.replaces(older, self.args.point_every)
+            {
+                end_all(vec![jobs.remove(0)]).await;
+                self.prune_now.notify_one();
+            }
 
             match schedule.decide(self.assess(jobs), Instant::now()) {
                 Action::Check => self.check_and_end_failed(jobs, &mut status, &mut schedule).await?,
@@ -268,7 +286,7 @@ impl Runner {
         self.setup.note(format!("starting full backup {} in {}", capture.name, self.setup.target));
         let running = capture.clone();
         let task = tokio::spawn(async move { running.run().await });
-        Ok(Job { capture, task, started: Instant::now(), reported: None })
+        Ok(Job { capture, task, started: Instant::now(), reported: None, first: None })
     }
 
     /// Reports the new points. Returns whether one is the first of its backup.
@@ -281,6 +299,7 @@ impl Runner {
             *self.reported_at.lock() = Instant::now();
             status.point = Some(point.clone());
             status.problem = None;
+            job.first.get_or_insert((point.position, Instant::now()));
             if job.reported.replace(point).is_none() {
                 self.setup.note(format!(
                     "full backup {} is stored and verified; following changes",

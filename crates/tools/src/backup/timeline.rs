@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::names::PointName;
+use super::names::{Order, PointName};
 use crate::terminal::text;
 
 /// Clocks may differ by this many milliseconds.
@@ -24,6 +24,10 @@ pub struct Dated {
 }
 
 impl Dated {
+    pub fn order(&self) -> Order<'_> {
+        self.name.order()
+    }
+
     /// The time is rounded up, so that it selects this point as the value of `--at`.
     pub fn time(&self) -> String {
         text::time(self.at + 999)
@@ -50,14 +54,7 @@ pub struct Timeline(pub Vec<Dated>);
 
 impl Timeline {
     pub fn new(mut names: Vec<PointName>, now: u64) -> Timeline {
-        names.sort_by(|a, b| {
-            (a.backup.term, a.position, &a.backup, a.number).cmp(&(
-                b.backup.term,
-                b.position,
-                &b.backup,
-                b.number,
-            ))
-        });
+        names.sort_by(|a, b| a.order().cmp(&b.order()));
         let limit = now + CLOCK_TOLERANCE_MS;
         let right = right_dates(&names, limit);
         let mut points: Vec<Dated> = names.into_iter().map(|name| Dated { name, at: 0, latest: 0 }).collect();

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use futures_util::{Stream, StreamExt as _, stream};
 use indicatif::ProgressBar;
+use rushkv_protocol::proto::v1::Change;
 use rushkv_protocol::write::effect::Record;
 
 use super::Result;
@@ -17,6 +18,16 @@ use crate::terminal::Fault;
 /// How many segments, and how many points, are read concurrently.
 const READS_MAX: usize = 4;
 
+/// Returns the hash of the record after a change, or 0 if there is none.
+pub fn hash_after(change: &Change) -> u64 {
+    Record::after(change).map_or(0, |new| new.hash(&change.key) as u64)
+}
+
+/// Returns what a frame adds to the set hash.
+pub fn hash_difference(frame: &Frame) -> u64 {
+    frame.all().map(|change| hash_after(change).wrapping_sub(change.replaced_hash)).fold(0, u64::wrapping_add)
+}
+
 /// The set hash of each copy.
 #[derive(Debug, Default)]
 pub struct Sums(BTreeMap<u32, u64>);
@@ -28,14 +39,7 @@ impl Sums {
     }
 
     pub fn add(&mut self, frames: &[Frame]) {
-        for frame in frames {
-            let changes = frame.all().map(|change| {
-                Record::after(change)
-                    .map_or(0, |new| new.hash(&change.key) as u64)
-                    .wrapping_sub(change.replaced_hash)
-            });
-            self.add_hash(frame.copy, changes.fold(0, u64::wrapping_add));
-        }
+        frames.iter().for_each(|frame| self.add_hash(frame.copy, hash_difference(frame)));
     }
 
     /// Returns the partitions whose records differ from those at a point.

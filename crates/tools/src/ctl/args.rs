@@ -160,7 +160,7 @@ pub enum Command {
     /// Create, list, verify and prune backups
     #[command(subcommand, after_help = backup::args::BACKUP_EXAMPLES)]
     Backup(backup::args::Command),
-    /// Restore a backup into a new cluster, or put the keys of a prefix back
+    /// Restore a backup into a new cluster, put keys back, undo changes, or keep a standby
     #[command(after_help = backup::args::RESTORE_EXAMPLES)]
     Restore(backup::args::Restore),
     /// Create or replace the secret of a cluster, and print its certificate authority

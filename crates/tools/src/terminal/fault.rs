@@ -14,7 +14,7 @@ pub const EXIT_USAGE: u8 = 2;
 pub const EXIT_CHECK_FAILED: u8 = 7;
 /// Exit code if the backups in a target were made with another key.
 pub const EXIT_WRONG_KEY: u8 = 8;
-/// Exit code of `rushkvctl restore --salvage` if it has left out damaged files.
+/// Exit code of `rushkvctl restore` if it has left out damaged files, or changes that the backups lack.
 pub const EXIT_SALVAGED: u8 = 9;
 /// Exit code for a local error, such as an unreadable file.
 pub const EXIT_LOCAL: u8 = 1;
@@ -137,7 +137,9 @@ pub fn exit_code_help() -> String {
     }
     lines.push(format!("  {EXIT_CHECK_FAILED}  rushkv-cli bench --check found a wrong response"));
     lines.push(format!("  {EXIT_WRONG_KEY}  the backups were made with another key"));
-    lines.push(format!("  {EXIT_SALVAGED}  rushkvctl restore --salvage has left out damaged files"));
+    lines.push(format!(
+        "  {EXIT_SALVAGED}  rushkvctl restore has left out damaged files, or changes that the backups lack"
+    ));
     lines
         .push(format!("  {EXIT_PIPE}  the output of a rushkv-cli batch or export was closed before the end"));
     lines.join("\n")

@@ -89,8 +89,17 @@ pub fn unix_ms() -> u64 {
 
 /// Formats a time in UTC, as in RFC 3339. `unix_ms` is in milliseconds since the Unix epoch.
 pub fn time(unix_ms: u64) -> String {
+    format_time(unix_ms, SecondsFormat::Secs)
+}
+
+/// Like [`time`], but with milliseconds, so that it can name a point of a backup exactly.
+pub fn exact_time(unix_ms: u64) -> String {
+    format_time(unix_ms, SecondsFormat::Millis)
+}
+
+fn format_time(unix_ms: u64, format: SecondsFormat) -> String {
     let time = i64::try_from(unix_ms).ok().and_then(DateTime::from_timestamp_millis);
-    time.unwrap_or(DateTime::<Utc>::MAX_UTC).to_rfc3339_opts(SecondsFormat::Secs, true)
+    time.unwrap_or(DateTime::<Utc>::MAX_UTC).to_rfc3339_opts(format, true)
 }
 
 /// Parses a duration for which seconds would be a dangerous guess.

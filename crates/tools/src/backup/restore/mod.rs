@@ -1,11 +1,13 @@
 //! Implements `rushkvctl restore`. It selects a point and verifies it, and only then changes the cluster: a [`whole`] new one,
-//! or the keys with a [`prefix`] in one that serves.
+//! or the keys with a [`prefix`] in one that serves. An [`undo`] and a [`standby`] use the changes between points instead.
 
 mod import;
 mod prefix;
 mod replay;
 mod room;
 mod salvage;
+mod standby;
+mod undo;
 mod whole;
 
 use std::time::Duration;
@@ -29,17 +31,27 @@ const DISTANCE_MAX: Duration = Duration::from_hours(24);
 
 pub async fn restore(args: Restore, client: &Client, printer: &mut Printer) -> Outcome {
     let target = Target::open(&args.point.place)?;
-    let has_secret = client.identify().await?.has_secret;
+    let cluster = client.identify().await?;
+    let has_secret = cluster.has_secret;
     key::require(&target.key, &args.point.place.key, has_secret)?;
     let catalog = inspect::read_catalog(&target, args.point.backup.as_deref(), printer).await?;
     let selected = catalog.select(&args.point)?;
-    check_backups(&catalog, &args, selected, printer)?;
+    if !args.follow && !(args.promote && args.salvage) && args.undo.is_none() {
+        check_backups(&catalog, &args, selected, printer)?;
+    }
     if !has_secret && !args.insecure && was_secured(&catalog, selected).await? {
         return Err(refused(
             "the backup is of a secured cluster, but this one has no secret, so anyone who can connect could read the data; \
              nothing was changed; start the nodes with the old secret file, or add --insecure"
                 .into(),
         ));
+    }
+    if let Some(window) = args.undo {
+        return Box::pin(undo::undo(catalog, window, &args, &cluster, client, printer)).await;
+    } else if args.follow {
+        return standby::follow(catalog, &args, client, printer).await;
+    } else if args.promote {
+        return standby::promote(catalog, &args, client, printer).await;
     }
     check_overwrite(&args, selected, printer)?;
     let replay = match args.prefix {

@@ -1,10 +1,9 @@
-//! Reads the changes up to a point, for both kinds of restore.
+//! Reads the changes up to a point.
 
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _};
-use rushkv_protocol::partitioning;
-use rushkv_protocol::proto::v1::{Cut, PartitionState};
+use rushkv_protocol::proto::v1::Cut;
 
 use super::salvage::Losses;
 use crate::backup::catalog::Catalog;
@@ -12,7 +11,7 @@ use crate::backup::format::{Frame, Point};
 use crate::backup::location::Target;
 use crate::backup::timeline::Dated;
 use crate::backup::verify::{self, Sums};
-use crate::backup::{Result, bar};
+use crate::backup::{Result, bar, place_of};
 use crate::terminal::{Fault, Printer, text};
 
 /// The point to restore.
@@ -121,22 +120,19 @@ impl Replay {
         Ok(())
     }
 
-    /// Converts the expiry of a key from partition time to Unix time. Returns `None` if the key expired before the point, or
-    /// before `limit`. 0 means never.
     pub fn expiry(&self, key: &[u8], expiry: u64, limit: u64) -> Option<u64> {
-        if expiry == 0 {
-            return Some(0);
-        }
-        let partitions = &self.point.cut.partitions;
-        let left = expiry.checked_sub(partitions.get(place_of(partitions, key))?.time_ms)?;
-        Some(left.saturating_add(self.dated.latest)).filter(|expiry| *expiry >= limit)
+        unix_expiry(self.cut(), self.dated.latest, key, expiry, limit)
     }
 }
 
-/// Returns the index of the partition that holds a key.
-pub fn place_of(partitions: &[PartitionState], key: &[u8]) -> usize {
-    let hash = partitioning::hash(key);
-    partitions.partition_point(|partition| partition.last_hash < hash)
+/// Converts the expiry of a key from partition time to Unix time, in which the cut was taken `at`. Returns `None` if the key
+/// expired before the cut, or before `limit`. 0 means never.
+pub fn unix_expiry(cut: &Cut, at: u64, key: &[u8], expiry: u64, limit: u64) -> Option<u64> {
+    if expiry == 0 {
+        return Some(0);
+    }
+    let left = expiry.checked_sub(cut.partitions.get(place_of(&cut.partitions, key))?.time_ms)?;
+    Some(left.saturating_add(at)).filter(|expiry| *expiry >= limit)
 }
 
 const SALVAGE_HINT: &str = ", and --salvage restores what the intact files hold";

@@ -2,8 +2,7 @@
 
 use rushkv_protocol::proto::v1::{Change, Cut, NodeRoom};
 
-use super::replay::place_of;
-use crate::backup::{data_bytes, key_count};
+use crate::backup::{data_bytes, key_count, place_of};
 
 /// What an engine stores for each record in addition to its key and value.
 const RECORD_BYTES: u64 = 64;

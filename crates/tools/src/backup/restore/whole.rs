@@ -1,9 +1,13 @@
 //! Restores a whole cluster: checks everything, closes the cluster, imports all changes up to the point, and opens it.
 
+use std::time::Instant;
+
 use rushkv_client::Client;
 use rushkv_protocol::limits::ANCESTORS_MAX;
 use rushkv_protocol::proto::v1::{self, Change, Cut};
+use rushkv_protocol::{STANDBY_FOLLOWS, STANDBY_IS_PROMOTED};
 
+use super::import::{Importer, Mark};
 use super::replay::Replay;
 use super::room::{Need, Spread};
 use super::salvage::Losses;
@@ -13,7 +17,7 @@ use crate::backup::catalog::Catalog;
 use crate::backup::format::Frame;
 use crate::backup::names::PointName;
 use crate::backup::timeline::Dated;
-use crate::backup::{Result, data_bytes, key_count, patiently, random, refused, verify};
+use crate::backup::{Result, bar, data_bytes, key_count, patiently, random, refused, verify};
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Fault, Printer, text};
 
@@ -24,8 +28,8 @@ pub async fn restore(
     client: &Client,
     printer: &mut Printer,
 ) -> Result<Replay> {
-    let v1::BeginRestoreResponse { restore: running, cluster, nodes } = client.begin_restore(check()).await?;
-    let cluster = cluster.unwrap_or_default();
+    let found = client.begin_restore(check()).await?;
+    let (running, cluster) = (found.restore.clone(), found.cluster.clone().unwrap_or_default());
     let resumed = running.clone().filter(|_| !args.replace);
     let selected = match &resumed {
         Some(resumed) => resumed_point(resumed, catalog, selected, args, printer)?,
@@ -43,13 +47,7 @@ pub async fn restore(
         },
     };
     let mut replay = Replay::open(catalog, &selected, args.salvage, printer).await?;
-    let newest = newest_cut(catalog, printer).await?;
-    check_cluster(&newest, &cluster, args.keep_users)?;
-    warn(&newest, replay.cut(), &cluster, printer);
-
-    let mut spread = Spread::new(&cluster);
-    let expired = verify(&mut replay, restore.expired_before_unix_ms, &mut spread, printer).await?;
-    print_losses(&replay, printer);
+    let (newest, expired) = prepare(&mut replay, &restore, catalog, &found, args, printer).await?;
     let is_salvage = replay.losses().is_some();
     restore.losses_hash = replay.losses().map_or(0, Losses::hash);
     if resumed.is_some_and(|resumed| resumed != restore) {
@@ -57,13 +55,11 @@ pub async fn restore(
             "other files are damaged than when this restore began; start again with --replace".into(),
         ));
     }
-    if let Some(need) = spread.tightest(replay.cut(), &nodes) {
-        check_room(&need, args, printer)?;
-    }
 
     let mut keys = key_count(replay.cut()).saturating_sub(expired);
     if !args.dry_run {
-        let found = fill(&replay, &restore, &newest, &cluster, client, printer).await?;
+        let closed = close(replay.cut(), &restore, &newest, &cluster, client, printer).await?;
+        let found = fill(&replay, &restore, &closed, client, printer).await?;
         if found != keys && !is_salvage {
             return Err(refused(format!(
                 "the cluster has {found} keys instead of {keys}, and stays closed; start again with --replace"
@@ -75,18 +71,7 @@ pub async fn restore(
             ));
         }
         keys = found;
-        let mut ancestors: Vec<String> = newest.ancestors.iter().cloned().chain(catalog.clusters()).collect();
-        ancestors.drain(..ancestors.len().saturating_sub(ANCESTORS_MAX));
-        let settings = replay.cut().settings.clone();
-        let finish = v1::FinishRestoreRequest {
-            restore: restore.id,
-            ancestors,
-            users: newest.users.clone(),
-            revocations: newest.revocations.clone(),
-            quotas: newest.quotas.clone(),
-            settings,
-        };
-        patiently(|| client.finish_restore(finish.clone())).await?;
+        finish(&restore, catalog, &newest, replay.cut(), client).await?;
     }
 
     let is_new = |user: &&v1::SavedUser| cluster.users.iter().all(|present| present.name != user.name);
@@ -122,7 +107,7 @@ pub async fn restore(
 }
 
 /// The request that only describes a cluster that is empty, or is being restored.
-fn check() -> v1::BeginRestoreRequest {
+pub fn check() -> v1::BeginRestoreRequest {
     v1::BeginRestoreRequest { dry_run: true, ..Default::default() }
 }
 
@@ -142,32 +127,58 @@ async fn verify(replay: &mut Replay, limit: u64, spread: &mut Spread<'_>, printe
     Ok(expired.try_into().unwrap_or(0))
 }
 
-/// Closes the cluster, and imports the changes. Returns how many keys it has then.
-async fn fill(
-    replay: &Replay,
+/// Checks the cluster and reads all files. Returns the newest cut, and how many keys have expired.
+pub async fn prepare(
+    replay: &mut Replay,
+    restore: &v1::Restore,
+    catalog: &Catalog,
+    found: &v1::BeginRestoreResponse,
+    args: &Restore,
+    printer: &mut Printer,
+) -> Result<(Cut, u64)> {
+    let cluster = found.cluster.clone().unwrap_or_default();
+    let newest = newest_cut(catalog, printer).await?;
+    check_cluster(&newest, &cluster, args.keep_users)?;
+    warn(&newest, replay.cut(), &cluster, printer);
+
+    let mut spread = Spread::new(&cluster);
+    let expired = verify(replay, restore.expired_before_unix_ms, &mut spread, printer).await?;
+    print_losses(replay, printer);
+    if let Some(need) = spread.tightest(replay.cut(), &found.nodes) {
+        check_room(&need, args, printer)?;
+    }
+    Ok((newest, expired))
+}
+
+/// Returns the request that closes the cluster, and raises its revisions above those of the cuts.
+pub fn begin<const N: usize>(
+    restore: &v1::Restore,
+    cuts: [&Cut; N],
+    data_bytes: u64,
+) -> v1::BeginRestoreRequest {
+    let revisions = cuts.iter().flat_map(|cut| &cut.partitions).map(|state| state.revision);
+    let revision_max = revisions.max().unwrap_or(0);
+    v1::BeginRestoreRequest { restore: Some(restore.clone()), revision_max, dry_run: false, data_bytes }
+}
+
+/// Closes the cluster, and removes the records of a restore that this one replaces. Returns its state then.
+pub async fn close(
+    restored: &Cut,
     restore: &v1::Restore,
     newest: &Cut,
     before: &Cut,
     client: &Client,
     printer: &mut Printer,
-) -> Result<u64> {
-    let revisions = newest.partitions.iter().chain(&replay.cut().partitions).map(|state| state.revision);
-    let begin = v1::BeginRestoreRequest {
-        restore: Some(restore.clone()),
-        revision_max: revisions.max().unwrap_or(0),
-        dry_run: false,
-        data_bytes: data_bytes(replay.cut()),
-    };
-    let describe = async || {
-        Result::Ok(patiently(|| client.begin_restore(begin.clone())).await?.cluster.unwrap_or_default())
-    };
-    let mut closed = describe().await?;
-    printer.message(
-        "The cluster serves no keys until the restore is complete. If it is interrupted, run it again.",
-    );
+) -> Result<Cut> {
+    let begin = begin(restore, [newest, restored], data_bytes(restored));
+    let mut closed = describe(&begin, client).await?;
+    printer.message(match restore.expired_before_unix_ms {
+        STANDBY_FOLLOWS => "The cluster is a standby, and serves no keys until it is promoted.",
+        _ => "The cluster serves no keys until the restore is complete. If it is interrupted, run it again.",
+    });
     if restore.replaces != 0 {
         import::clear(&closed, client, printer).await?;
-        closed = describe().await?;
+        closed = describe(&begin, client).await?;
     }
     if closed.partitions.len() > before.partitions.len() {
         printer.message(&format!(
@@ -175,8 +186,49 @@ async fn fill(
             closed.partitions.len()
         ));
     }
-    import::import(replay, restore.expired_before_unix_ms, &closed, client, printer).await?;
-    Ok(key_count(&describe().await?))
+    Ok(closed)
+}
+
+pub async fn describe(begin: &v1::BeginRestoreRequest, client: &Client) -> Result<Cut> {
+    Ok(patiently(|| client.begin_restore(begin.clone())).await?.cluster.unwrap_or_default())
+}
+
+/// Imports the changes into a closed cluster. Returns how many keys it has then.
+async fn fill(
+    replay: &Replay,
+    restore: &v1::Restore,
+    closed: &Cut,
+    client: &Client,
+    printer: &Printer,
+) -> Result<u64> {
+    let (limit, at, started) = (restore.expired_before_unix_ms, replay.dated.latest, Instant::now());
+    let bar = bar(printer, replay.segment_count(), "restoring");
+    let mut importer = Importer::new(client, closed, Mark::default());
+    importer.import(replay.frames(0..replay.segment_count()), replay.cut(), at, limit, &bar).await?;
+    let now = if limit == 0 { 0 } else { closed.at_unix_ms + text::milliseconds(started.elapsed()) };
+    importer.end(now.max(at)).await?;
+    Ok(key_count(&describe(&begin(restore, [], 0), client).await?))
+}
+
+/// Adds the users of the newest cut and the settings of the restored one, and opens the cluster.
+pub async fn finish(
+    restore: &v1::Restore,
+    catalog: &Catalog,
+    newest: &Cut,
+    restored: &Cut,
+    client: &Client,
+) -> Result<()> {
+    let mut ancestors: Vec<String> = newest.ancestors.iter().cloned().chain(catalog.clusters()).collect();
+    ancestors.drain(..ancestors.len().saturating_sub(ANCESTORS_MAX));
+    let finish = v1::FinishRestoreRequest {
+        restore: restore.id,
+        ancestors,
+        users: newest.users.clone(),
+        revocations: newest.revocations.clone(),
+        quotas: newest.quotas.clone(),
+        settings: restored.settings.clone(),
+    };
+    patiently(|| client.finish_restore(finish.clone())).await.map(drop)
 }
 
 /// Returns the point of an interrupted restore, unless the arguments ask for something else.
@@ -187,6 +239,11 @@ fn resumed_point(
     args: &Restore,
     printer: &mut Printer,
 ) -> Result<Dated> {
+    if matches!(running.expired_before_unix_ms, STANDBY_FOLLOWS | STANDBY_IS_PROMOTED) {
+        return Err(refused(
+            "the cluster is a standby; to let it serve, add --promote; to discard its keys and restore it, add --replace".into(),
+        ));
+    }
     let keeps_ttl = running.expired_before_unix_ms == 0;
     let is_chosen = args.point.at.is_some() || args.point.backup.is_some();
     let name = PointName::parse(&catalog.target.key, &running.point);
@@ -211,7 +268,7 @@ fn resumed_point(
 }
 
 /// Returns the newest readable cut. Its users lack the fewest revocations.
-async fn newest_cut(catalog: &Catalog, printer: &mut Printer) -> Result<Cut> {
+pub async fn newest_cut(catalog: &Catalog, printer: &mut Printer) -> Result<Cut> {
     for point in catalog.timeline.0.iter().rev() {
         match verify::point(&catalog.target, &point.name).await {
             Err(Fault::Damage(damage)) => {
@@ -249,7 +306,7 @@ fn check_room(Need { node, needed, free }: &Need, args: &Restore, printer: &mut 
     Ok(())
 }
 
-fn check_cluster(newest: &Cut, cluster: &Cut, keep_users: bool) -> Result<()> {
+pub fn check_cluster(newest: &Cut, cluster: &Cut, keep_users: bool) -> Result<()> {
     if newest.cluster_id == cluster.cluster_id {
         return Err(refused(
             "the backup is of this very cluster; use --prefix to put keys back, or --prefix '' for all"
@@ -275,7 +332,7 @@ fn check_cluster(newest: &Cut, cluster: &Cut, keep_users: bool) -> Result<()> {
     }
 }
 
-fn warn(newest: &Cut, restored: &Cut, cluster: &Cut, printer: &mut Printer) {
+pub fn warn(newest: &Cut, restored: &Cut, cluster: &Cut, printer: &mut Printer) {
     let mut warn = |warning: &str| printer.message(&format!("warning: {warning}"));
     match (newest.ca_hashes.first(), cluster.ca_hashes.first()) {
         (old, new) if old == new => {}

@@ -1,0 +1,41 @@
+//! Implements `backup history`, which needs no cluster: the [`activity`] below a prefix, or the single [`changes`] of keys.
+
+mod activity;
+mod changes;
+
+use std::os::unix::ffi::OsStringExt as _;
+
+use super::args::History;
+use super::chain::Chain;
+use super::inspect;
+use super::location::Target;
+use crate::terminal::{Fault, Outcome, Printer, text};
+use changes::Selection;
+
+pub async fn show(args: History, printer: &mut Printer) -> Outcome {
+    let (from, to) = (args.from.unwrap_or(0), args.to.unwrap_or(u64::MAX));
+    if from >= to {
+        return Err(Fault::Usage("--from must be before --to".into()));
+    }
+    let target = Target::open(&args.place)?;
+    let catalog = inspect::read_catalog(&target, None, printer).await?;
+    let chain = Chain::of(&catalog)?;
+    let (oldest, newest, steps) = (chain.first, chain.last, chain.within(from, to));
+    let start = steps.first().map_or(if to <= oldest.at { oldest } else { newest }, |step| step.from);
+    let prefix = args.prefix.unwrap_or_default().into_vec();
+    let selection = match args.key {
+        Some(key) => Some(Selection::Key(key.into_vec())),
+        None => args.keys.then(|| Selection::Prefix(prefix.clone())),
+    };
+    let is_empty = match selection {
+        Some(selection) => changes::show(&target, start, steps, &selection, args.limit, printer).await?,
+        None => activity::show(&target, steps, &prefix, &args.place, printer).await?,
+    };
+    if is_empty {
+        let hint = if prefix.ends_with(b"*") { " A prefix takes no *." } else { "" };
+        printer.message(&format!("The backups have no such change.{hint}"));
+    }
+    let (oldest, newest) = (text::exact_time(oldest.at), text::exact_time(newest.at));
+    printer.message(&format!("The backups reach from {oldest} to {newest}."));
+    Ok(0)
+}

@@ -1,0 +1,296 @@
+//! Implements `rushkvctl restore --undo`. It reads the changes of the window and the later ones into a [`plan`], asks, and then
+//! hands the old records to the [`writer`] as it finds them. It keeps no state, so a repetition simply does what is left.
+
+mod plan;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStrExt as _;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use rushkv_client::{Client, Write};
+use rushkv_protocol::Action;
+use rushkv_protocol::proto::v1::{Cut, IdentifyResponse};
+use tokio::time::sleep;
+
+use super::replay::unix_expiry;
+use crate::backup::args::{Restore, Window};
+use crate::backup::catalog::Catalog;
+use crate::backup::chain::{self, Chain, Part, Step};
+use crate::backup::format::Frame;
+use crate::backup::location::Target;
+use crate::backup::timeline::late_after;
+use crate::backup::{Result, bar, confirm, refused, verify};
+use crate::terminal::fault::EXIT_SALVAGED;
+use crate::terminal::table::column;
+use crate::terminal::{Cell, Fault, Outcome, Printer, text};
+use plan::{Counts, Plan, Share, Undo};
+use writer::{Writer, print_skipped};
+
+/// The table for this many keys takes 86 MB. With more, the backup is read once for each share of the keys.
+const KEYS_MAX: usize = 1_800_000;
+
+/// An undo waits for a point that it needs only to see the newest changes if that is due within this many milliseconds.
+const WAIT_MAX_MS: u64 = 30_000;
+
+struct Job<'a> {
+    target: &'a Target,
+    args: &'a Restore,
+    prefix: &'a [u8],
+    window: &'a [Step<'a>],
+    /// The steps of the window, and all later ones.
+    steps: &'a [Step<'a>],
+}
+
+pub async fn undo(
+    mut catalog: Catalog,
+    Window { from, to }: Window,
+    args: &Restore,
+    cluster: &IdentifyResponse,
+    client: &Client,
+    printer: &mut Printer,
+) -> Outcome {
+    wait_for_point(&mut catalog, to, printer).await?;
+    let chain = Chain::of(&catalog)?;
+    let (oldest, newest, window) = (chain.first, chain.last, chain.within(from, to));
+    let (Some(first), Some(last), true) = (window.first(), window.last(), from >= oldest.at) else {
+        let (oldest, newest) = (text::exact_time(oldest.at), text::exact_time(newest.at));
+        return Err(Fault::not_found(format!(
+            "the backups only have the changes from {oldest} to {newest}; use a window that starts in that time"
+        )));
+    };
+    check_cluster(window, cluster)?;
+    let prefix = args.prefix.as_deref().unwrap_or_default().as_bytes();
+    let job = Job { target: &catalog.target, args, prefix, window, steps: chain.within(from, u64::MAX) };
+    let span = format!("{}..{}", text::exact_time(first.from.at), text::exact_time(last.to.at));
+
+    let mut counts = Counts::default();
+    let (mut pending, mut shares, mut plan) = (vec![Share::default()], Vec::new(), None);
+    let mut gaps = Vec::new();
+    while let Some(share) = pending.pop() {
+        drop(plan.take());
+        let made = plan.insert(job.plan(share, &mut gaps, printer).await?);
+        made.count(&mut counts);
+        pending.append(&mut made.rest);
+        shares.push(made.share);
+    }
+    let mut is_whole = warn_of_gaps(&gaps, last.to.at, to, printer);
+    if counts == Counts::default() {
+        let hint = if prefix.ends_with(b"*") {
+            "a prefix takes no *"
+        } else {
+            "rushkvctl backup history shows when it changed"
+        };
+        let (what, prefix) = (if args.only.is_some() { "delete" } else { "change" }, text::escape(prefix));
+        return Err(Fault::not_found(format!(
+            "the prefix \"{prefix}\" has no {what} to take back in {span}; {hint}"
+        )));
+    }
+    ask(&counts, &span, args, printer)?;
+
+    let start = verify::point(job.target, &first.from.name).await?.cut;
+    let mut writer = Writer::default();
+    writer.is_dry_run = args.dry_run;
+    let mut expired = 0;
+    let all = async {
+        for share in shares.into_iter().rev() {
+            let plan = match plan.take() {
+                Some(plan) => plan,
+                None => job.plan(share, &mut gaps, printer).await?,
+            };
+            is_whole &= job.carry_out(plan, &start, &mut writer, &mut expired, client, printer).await?;
+        }
+        Result::Ok(())
+    };
+    let result = all.await;
+    result.inspect_err(|_| {
+        printer.message("Not all changes were taken back. It is safe to run the command again.")
+    })?;
+    if args.dry_run {
+        printer.message(
+            "Nothing was changed, and the right to write was not checked. This would be the result:",
+        );
+    }
+    printer.record(&[
+        (column("From", "from"), text::exact_time(first.from.at).into()),
+        (column("To", "to"), text::exact_time(last.to.at).into()),
+        (column("Put back", "put_back"), Cell::Number(writer.put_back)),
+        (column("Removed", "removed"), Cell::Number(writer.removed)),
+        (column("Already as before", "already"), Cell::Number(writer.already)),
+        (column("Skipped, changed later", "skipped"), Cell::Number(writer.skipped)),
+        (column("Expired since", "expired"), Cell::Number(expired)),
+    ])?;
+    Ok(if is_whole { 0 } else { EXIT_SALVAGED })
+}
+
+/// While a runner adds points, waits for the one that ends the window. If that takes only seconds, it also waits for one that
+/// is newer than this command: a key that was written and deleted again since would look unchanged.
+async fn wait_for_point(catalog: &mut Catalog, end: u64, printer: &mut Printer) -> Result<()> {
+    let started = text::unix_ms();
+    let mut is_noted = false;
+    loop {
+        let newest = Chain::of(catalog)?.last;
+        let interval_ms = newest.name.interval_ms;
+        let is_running =
+            catalog.is_continuous(newest) && text::unix_ms() <= newest.at + late_after(interval_ms);
+        if !is_running || newest.at >= if interval_ms <= WAIT_MAX_MS { end.max(started) } else { end } {
+            return Ok(());
+        }
+        if !std::mem::replace(&mut is_noted, true) {
+            printer.message("Waiting for the next point of the backup.");
+        }
+        sleep(Duration::from_millis(500)).await;
+        catalog.refresh().await?;
+    }
+}
+
+/// ETags and times to live only make sense in the cluster of the backup, and in those that were restored from it.
+fn check_cluster(window: &[Step], cluster: &IdentifyResponse) -> Result<()> {
+    if let Some(step) = window.iter().find(|step| !step.is_in_one_cluster()) {
+        return Err(refused(format!(
+            "another cluster took the backups over between {} and {}; use a window before or after that",
+            text::exact_time(step.from.at),
+            text::exact_time(step.to.at)
+        )));
+    }
+    let is_known = |id: &str| id == cluster.cluster_id || cluster.ancestors.iter().any(|known| known == id);
+    match window.iter().map(|step| &step.to.name.backup.cluster_id).find(|id| !is_known(id)) {
+        Some(id) => Err(refused(format!(
+            "the backups are of cluster {id}, but this is cluster {}; connect to that one, or copy keys with --prefix \
+             and --at",
+            cluster.cluster_id
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns whether the backups have all changes of the window, which ends at the point `last`, and should reach `wanted`.
+fn warn_of_gaps(gaps: &[(u64, u64)], last: u64, wanted: u64, printer: &mut Printer) -> bool {
+    for &(from, to) in gaps {
+        let consequence = match from < last {
+            true => {
+                "its changes may stay; restore --prefix with --at puts back the keys that are still missing"
+            }
+            false => "a key that was created and deleted again in it counts as unchanged",
+        };
+        let (from, to) = (text::exact_time(from), text::exact_time(to));
+        printer.message(&format!("warning: the backups have a gap from {from} to {to}; {consequence}"));
+    }
+    if last < wanted {
+        printer
+            .message(&format!("warning: the backups end at {}; later changes stay", text::exact_time(last)));
+    }
+    last >= wanted && gaps.iter().all(|(from, _)| *from >= last)
+}
+
+fn ask(counts: &Counts, span: &str, args: &Restore, printer: &mut Printer) -> Result<()> {
+    let Counts { deleted, overwritten, created, changed_later } = counts;
+    printer.message(&format!("The window is {span}, from point to point."));
+    printer.message(&format!("  Deleted keys to put back:      {deleted}"));
+    if args.only.is_none() {
+        printer.message(&format!("  Overwritten keys to reset:     {overwritten}"));
+        printer.message(&format!("  Created keys to remove:        {created}"));
+    }
+    printer.message(&format!("  Keys that have changed since:  {changed_later} (they stay as they are)"));
+    match deleted + overwritten + created {
+        count @ 1.. if !args.yes && !args.dry_run => {
+            confirm(printer, &format!("this changes up to {count} keys"))
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Job<'_> {
+    /// Also replaces `gaps` with the times of those that it has met.
+    async fn plan(&self, share: Share, gaps: &mut Vec<(u64, u64)>, printer: &Printer) -> Result<Plan> {
+        let mut plan = Plan::new(share, KEYS_MAX, self.args.only.is_some());
+        let bar = bar(printer, chain::segment_count(self.steps), "reading the changes");
+        let mut parts = Box::pin(chain::read(self.target, self.steps));
+        let mut begun = 0;
+        gaps.clear();
+        while let Some(part) = parts.try_next().await? {
+            match part {
+                Part::Step(opened) => {
+                    if begun == self.window.len() {
+                        plan.end_window();
+                    }
+                    begun += 1;
+                    gaps.extend(opened.is_gap().then_some((opened.step.from.at, opened.step.to.at)));
+                }
+                Part::Segment(_, frames) => {
+                    let changes = frames.iter().flat_map(|frame| &frame.changes);
+                    for change in changes.filter(|change| change.key.starts_with(self.prefix)) {
+                        if begun <= self.window.len() { plan.add(change) } else { plan.add_later(change) }
+                    }
+                    bar.inc(1);
+                }
+            }
+        }
+        if begun == self.window.len() {
+            plan.end_window();
+        }
+        Ok(plan)
+    }
+
+    /// Reads the backups of the window, newest segment first, until the plan has all its records. Returns false if some
+    /// are in damaged files. `start` is the cut at which the window begins.
+    async fn carry_out(
+        &self,
+        mut plan: Plan,
+        start: &Cut,
+        writer: &mut Writer,
+        expired: &mut u64,
+        client: &Client,
+        printer: &mut Printer,
+    ) -> Result<bool> {
+        let began = self.window.first().map_or(0, |step| step.from.latest);
+        let ends: BTreeMap<_, _> =
+            self.window.iter().map(|it| (&it.to.name.backup, it.to.name.segments)).collect();
+        let bar = bar(printer, ends.values().sum(), "undoing");
+        let of_backup = |(backup, end)| verify::segments(self.target, backup, (0..end).rev());
+        let mut segments = futures_util::stream::iter(ends.into_iter().rev()).flat_map(of_backup);
+        let mut damage = None;
+        while plan.remaining() > 0
+            && let Some((_, segment)) = segments.next().await
+        {
+            let frames = match segment {
+                Err(Fault::Damage(problem)) => {
+                    damage = Some(problem);
+                    continue;
+                }
+                segment => segment?.frames,
+            };
+            let now = if self.args.keep_ttl { 0 } else { text::unix_ms() }.max(began);
+            for found in frames.iter().flat_map(Frame::all).filter(|it| it.key.starts_with(self.prefix)) {
+                let Some(Undo { key, old, condition }) = plan.take(found) else { continue };
+                let put = old.and_then(|old| {
+                    let expiry = unix_expiry(start, began, key, old.expiry_ms, now)?;
+                    // A slice would keep the whole segment in memory.
+                    Some(Action::Put {
+                        value: old.value.to_vec().into(),
+                        ttl_ms: (expiry > 0).then(|| (expiry - now).max(1)),
+                    })
+                });
+                if old.is_some() && put.is_none() && condition == Some(rushkv_client::Precondition::Absent) {
+                    *expired += 1;
+                    continue;
+                }
+                let write = Write::new(key.to_vec(), put.unwrap_or(Action::Delete));
+                if writer.add(write.only_if(condition.unwrap_or_default())) {
+                    let skipped = writer.flush(client).await?;
+                    bar.suspend(|| print_skipped(&skipped, printer))?;
+                }
+            }
+            bar.inc(1);
+        }
+        let skipped = writer.flush(client).await?;
+        drop(bar);
+        print_skipped(&skipped, printer)?;
+        if let count @ 1.. = plan.remaining() {
+            let why = damage.unwrap_or_else(|| "the backup lacks them".into());
+            printer.message(&format!("warning: the old values of {count} keys can't be read: {why}"));
+        }
+        Ok(plan.remaining() == 0)
+    }
+}
