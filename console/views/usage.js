@@ -61,7 +61,7 @@ function slowCells(call) {
 export function top() {
   const seesAll = may("monitor");
   const scope = seesAll ? "Keys that you may not read are hidden." : "You see only your own calls.";
-  const about = `Means over the last 10 s. Keys and partitions are estimated from a sample. ${scope}`;
+  const about = `Averages over the last 10 s. Keys and partitions are estimated from a sample. ${scope}`;
   const slowColumns = ["Call", "User", "Node", "Total ms", "Queue", "Lock", "Disk", "Replication", "Key"];
   return page("Top", about, "Usage/Top", ({ users, keys, partitions, nodes, slow_calls }) => [
     h(

@@ -254,7 +254,7 @@ pub const STANDBY: Kind = Kind {
     reason: "STANDBY",
     severity: Severity::Notice,
     title: "The cluster is a standby",
-    fix: "nothing; to let it serve, follow docs/operations/standby.md",
+    fix: "to let it serve, follow docs/operations/standby.md",
 };
 
 pub const STANDBY_BEHIND: Kind = Kind {

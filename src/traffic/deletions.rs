@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use crate::meta::Actor;
 
-/// A deletion is large from this many keys on.
-const KEYS_MIN: u64 = 1000;
+/// A deletion is reported from this many keys on. A loop over a thousand keys then shows even if five nodes share its calls.
+const KEYS_MIN: u64 = 200;
 
 /// A deletion has ended after this pause.
 const PAUSE_MS: u64 = 5000;
@@ -28,6 +28,8 @@ pub struct Deletion {
     pub to: u64,
     /// Whether it also takes the deletes below longer prefixes.
     is_merged: bool,
+    /// Whether an earlier part was reported. The rest then is, too, however small it is.
+    is_continued: bool,
 }
 
 impl Deletion {
@@ -38,7 +40,14 @@ impl Deletion {
     fn merge(mut self, other: Deletion) -> Deletion {
         self.prefix.truncate(shared(&self.prefix, &other.prefix).len());
         let (from, to) = (self.from.min(other.from), self.to.max(other.to));
-        Deletion { keys: self.keys + other.keys, from, to, is_merged: true, ..self }
+        Deletion {
+            keys: self.keys + other.keys,
+            from,
+            to,
+            is_merged: true,
+            is_continued: self.is_continued || other.is_continued,
+            ..self
+        }
     }
 }
 
@@ -62,12 +71,21 @@ impl Deletions {
         let prefix = &prefix[..prefix.len().min(PREFIX_BYTES_MAX)];
         let mut running = self.0.get_mut(&by.name).into_iter().flatten();
         if let Some(deletion) = running.rfind(|deletion| deletion.takes(prefix)) {
+            deletion.from = if deletion.keys == 0 { from } else { deletion.from.min(from) };
+            deletion.to = deletion.to.max(to);
             deletion.keys += keys;
-            (deletion.from, deletion.to) = (deletion.from.min(from), deletion.to.max(to));
             return;
         }
         let running = self.0.entry(by.name.clone()).or_default();
-        running.push(Deletion { by: by.clone(), prefix: prefix.into(), keys, from, to, is_merged: false });
+        running.push(Deletion {
+            by: by.clone(),
+            prefix: prefix.into(),
+            keys,
+            from,
+            to,
+            is_merged: false,
+            is_continued: false,
+        });
         running.sort_by(|one, other| one.prefix.cmp(&other.prefix));
         if running.len() > PREFIXES_MAX {
             let pairs = running.windows(2).map(|pair| shared(&pair[0].prefix, &pair[1].prefix));
@@ -84,8 +102,12 @@ impl Deletions {
         let has_ended = |deletion: &Deletion| now.abs_diff(deletion.to) >= PAUSE_MS;
         let mut due = Vec::new();
         for running in self.0.values_mut() {
-            let is_due = |it: &Deletion| has_ended(it) || now.abs_diff(it.from) >= PART_MS;
-            due.extend(running.extract_if(.., |it| is_large(it) && is_due(it)));
+            let is_complete = |it: &Deletion| has_ended(it) && (is_large(it) || it.is_continued);
+            due.extend(running.extract_if(.., |it| is_complete(it)).filter(|it| it.keys > 0));
+            for long in running.iter_mut().filter(|it| is_large(it) && now.abs_diff(it.from) >= PART_MS) {
+                due.push(long.clone());
+                (long.keys, long.from, long.is_continued) = (0, long.to, true);
+            }
             // A job may empty several small prefixes, one after the other.
             let ended: Vec<Deletion> = running.extract_if(.., |it| has_ended(it)).collect();
             let Some(small) = ended.iter().cloned().reduce(Deletion::merge) else { continue };
@@ -122,7 +144,7 @@ mod tests {
         for at in 0..3000 {
             delete(&mut deletions, "shop", &format!("shop/orders/{at}/items"), at);
             delete(&mut deletions, "shop", &format!("shop/jobs/{at}"), 3 * at);
-            if at % 4 == 0 {
+            if at % 20 == 0 {
                 delete(&mut deletions, "web", &format!("shop/orders/{at}"), at);
             }
             assert!(deletions.0["shop"].len() <= PREFIXES_MAX);
@@ -138,22 +160,23 @@ mod tests {
         let mut deletions = Deletions::default();
         let mut due = Vec::new();
         for at in 0..20_000 {
-            if at < 4000 && at % 2 == 0 {
+            if at < 4000 && at % 10 == 0 {
                 delete(&mut deletions, "job", &format!("shop:{}:{at}", at / 1000), at);
             }
             due.extend(take(&mut deletions, at));
         }
-        assert_eq!(due, ["job shop: 1000 0..1998", "job shop: 1000 2000..3998"]);
+        assert_eq!(due, ["job shop: 200 0..1990", "job shop: 200 2000..3990"]);
     }
 
     #[test]
-    fn a_deletion_without_an_end_is_reported_in_parts() {
+    fn a_long_deletion_is_reported_in_parts_that_add_up() {
         let mut deletions = Deletions::default();
         let mut due = Vec::new();
-        for at in (0..=130_000).step_by(50) {
+        for at in (0..=121_000).step_by(50) {
             delete(&mut deletions, "worker", "jobs/1", at);
             due.extend(take(&mut deletions, at));
         }
         assert_eq!(due, ["worker jobs/ 1201 0..60000", "worker jobs/ 1201 60050..120050"]);
+        assert_eq!(take(&mut deletions, 130_000), ["worker jobs/ 19 120100..121000"]);
     }
 }

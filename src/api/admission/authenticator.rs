@@ -227,7 +227,7 @@ impl Authenticator {
         let may_lag = index.outdated.is_some() || index.cut_off.is_some();
         if error == TokenError::Unknown && (may_lag || !(self.knows_all_tokens)()) {
             let message = "this node does not know the user, who may be new: the node can't reach the leader of \
-                           the metadata group, or is catching up, or the cluster waits for the end of a restore";
+                           the metadata group, or is catching up, or the cluster is a standby, or waits for the end of a restore";
             return Err(refused(message));
         }
         let Some(token) = token else {

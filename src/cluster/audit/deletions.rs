@@ -12,6 +12,10 @@ use crate::traffic::Deletion;
 const PER_PREFIX_MAX: usize = 10;
 const PER_USER_MAX: usize = 100;
 
+/// Many users delete a few hundred keys now and then. Together, they get only this many entries.
+const SMALL_KEYS: u64 = 1000;
+const SMALL_MAX: usize = 200;
+
 /// The times are rounded outwards, so that they include each delete.
 pub(super) fn describe(Deletion { prefix, keys, from, to, .. }: &Deletion) -> String {
     let time = |seconds: u64| {
@@ -29,10 +33,17 @@ fn parse(entry: &AuditEntry) -> Option<(u64, &str)> {
     Some((keys.parse().ok()?, rest.rsplit_once(" in ")?.0))
 }
 
-/// Returns whether the log has enough entries like this one. A deletion that is twice as large as all of them still gets in,
+/// Returns whether the log has enough entries like this one. A deletion that is twice as large as the largest of them still gets in,
 /// so a queue that deletes all day has a bounded number of entries, and a mistake among its deletes shows.
-pub(super) fn is_routine<'a>(new: &AuditEntry, log: impl Iterator<Item = &'a Arc<AuditEntry>>) -> bool {
+pub(super) fn is_routine<'a>(
+    new: &AuditEntry,
+    log: impl Iterator<Item = &'a Arc<AuditEntry>> + Clone,
+) -> bool {
     let Some((keys, prefix)) = parse(new) else { return false };
+    let small = log.clone().filter_map(|old| parse(old)).filter(|(old, _)| *old < SMALL_KEYS);
+    if keys < SMALL_KEYS && small.count() >= SMALL_MAX {
+        return true;
+    }
     let of_user: Vec<(u64, &str)> =
         log.filter(|old| old.actor.name == new.actor.name).filter_map(|old| parse(old)).collect();
     let of_prefix: Vec<_> = of_user.iter().copied().filter(|(_, old)| *old == prefix).collect();
@@ -74,5 +85,7 @@ mod tests {
         assert!(offer(entry("worker", "orders/", 1000)) && offer(entry("other", "jobs/", 1000)));
         let accepted = (0..500).filter(|team| offer(entry("sweeper", &format!("{team}/"), 1000))).count();
         assert_eq!(accepted, PER_USER_MAX);
+        let accepted = (0..500).filter(|user| offer(entry(&user.to_string(), "cache/", 300))).count();
+        assert_eq!(accepted, SMALL_MAX);
     }
 }

@@ -76,8 +76,9 @@ fn single_backups_have_a_history_with_gaps() {
     );
 
     let window = format!("--undo={}..", rows[0]["to"].as_str().unwrap());
-    site.fails(&["restore", target, "--prefix=k", &window], 3, "have a gap from");
-    site.fails(&["restore", target, "--prefix=k", "--undo=1h.."], 3, "only have the changes from");
+    site.fails(&["restore", target, "--prefix=k", &window], 9, "have a gap from");
+    site.fails(&["restore", target, "--prefix=k", &window], 9, "no backup has followed this cluster since");
+    site.fails(&["restore", target, "--prefix=k", "--undo=2h..1h"], 3, "only have the changes from");
     site.fails(&["restore", target, "--prefix=k", "--undo=1m..2m"], 2, "earlier time must come first");
     site.fails(&["restore", target, "--promote"], 4, "is no standby");
 }
@@ -91,7 +92,7 @@ mod slow {
         let (target, site) = (&path(&dir, "target"), Site::start());
         let mut expected = numbered("shop/orders/", 0..3000, "old");
         site.put_all(&expected).await;
-        let _runner = site.run_backups(target);
+        let runner = site.run_backups(target);
         let before = site.next_point(target);
 
         let last_writes = numbered("shop/orders/", 2990..3010, "new");
@@ -115,7 +116,7 @@ mod slow {
         ok(site.cli(&["delete", "shop/orders/0007"]));
         expected.remove("shop/orders/0007");
 
-        // A slow machine can pause for long enough to end an entry, so only the large ones are certain.
+        // On a slow machine, a pause can separate the first deletes from the others.
         until("the audit log has the deletion", || {
             let audit = ok(site.ctl(&["audit"]));
             let counts = audit
@@ -155,6 +156,29 @@ mod slow {
         let (_, counts) = site.undo(&[target, "--prefix=shop/", &window, "--yes"]);
         assert_eq!((&counts["put_back"], &counts["removed"]), (&5.into(), &5.into()));
         assert_eq!(orders(), expected);
+
+        // Neither a later segment that is damaged nor a reader that goes away stops an undo.
+        let before = site.next_point(target);
+        ok(site.cli(&["delete", "--prefix", "shop/orders/", "--yes"]));
+        let window = format!("--undo={before}..{}", site.next_point(target));
+        let again = numbered("shop/orders/", 0..2000, "again");
+        site.put_all(&again).await;
+        expected.extend(again);
+        site.next_point(target);
+        drop(runner);
+        let files =
+            fs::read_dir(target).unwrap().filter_map(|it| fs::read_dir(it.unwrap().path()).ok()).flatten();
+        let segments =
+            files.map(Result::unwrap).filter(|it| it.path().extension().is_some_and(|it| it == "data"));
+        let newest = segments.max_by_key(|it| it.metadata().unwrap().modified().unwrap()).unwrap();
+        fs::write(newest.path(), "damaged").unwrap();
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        let mut undo = site.tool("rushkvctl", &["restore", target, "--prefix=shop/", &window, "--yes"]);
+        let code = undo.stdout(writer).status().unwrap().code();
+        // The chain does not need that segment if it belongs to the copy of a new backup.
+        assert!(matches!(code, Some(0 | 9)), "{code:?}");
+        assert_eq!(orders(), expected);
     }
 
     #[tokio::test]
@@ -189,6 +213,11 @@ mod slow {
         }
         assert_eq!(loads(), 1, "it has crossed to the later backups without loading them");
         second.fails(&["restore", target], 4, "add --promote");
+        let foreign = &path(&dir, "foreign");
+        Site::start().json(&["backup", "create", foreign]);
+        for flag in ["--follow", "--promote"] {
+            second.fails(&["restore", foreign, flag], 4, "check the URL");
+        }
 
         drop(runner);
         ok(first.cli(&["delete", "--prefix", "a/009", "--yes"]));

@@ -40,7 +40,7 @@ def test_three_commands_undo_a_deletion_across_a_split_and_two_backups(minio):
         tool("rushkv-cli", cluster.nodes[1], "bench", "put", "--clients=4", "--duration=1h", "--prefix=shop/carts/"),
     ):
         put_all(cluster, model)
-        poll("there is a backup", lambda: backups(url), WAIT_MAX)
+        poll("the backup has begun a while ago", lambda: sum(row["point_count"] for row in backups(url)) > 1, WAIT_MAX)
         last_writes = {f"shop/orders/{number}": "last" for number in range(99_990, 100_010)}
         put_all(cluster, last_writes)
         model |= last_writes
@@ -57,10 +57,19 @@ def test_three_commands_undo_a_deletion_across_a_split_and_two_backups(minio):
             found = [row["change"].split() for row in cluster.ask("audit") if row["user"] == "cleanup-job"]
             return found if sum(int(words[1]) for words in found) == len(model) else None
 
-        times = [time for words in poll("the audit log has all deletes", entries, WAIT_MAX) for time in words[-1].split("..")]
+        times = [
+            time for words in poll("the audit log has all deletes", entries, WAIT_MAX) for time in words[-1].split("..")
+        ]
         history = test_backup.data("backup", "history", url, "--prefix=shop/orders/")
         assert sum(row["deletes"] for row in history) == len(model) and not any(row["has_gap"] for row in history)
-        undo = ["restore", url, "--prefix=shop/orders/", f"--undo={min(times)}..{max(times)}", "--only=deletes", "--yes"]
+        undo = [
+            "restore",
+            url,
+            "--prefix=shop/orders/",
+            f"--undo={min(times)}..{max(times)}",
+            "--only=deletes",
+            "--yes",
+        ]
         with tool("rushkvctl", cluster.nodes[2], *undo) as interrupted:
             poll("the undo has begun", lambda: len(keys_of(cluster, "shop/orders/9")) > 200, WAIT_MAX, 0.01)
             interrupted.kill()
@@ -77,14 +86,20 @@ def lag_of(cluster):
 
 
 def write_steadily(cluster, stopping, written):
-    """Overwrite and delete 2,000 of 50,000 keys each second."""
+    """Put or delete 2,000 of 50,000 keys each second."""
     started = time.monotonic()
     with subprocess.Popen(
-        [binary("rushkv-cli"), "-s", cluster.servers, "-batch", "--in-flight=64"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, text=True
+        [binary("rushkv-cli"), "-s", cluster.servers, "-batch", "--in-flight=64"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        text=True,
     ) as writer:
         while not stopping.wait(started + len(written) / 10 - time.monotonic()):
             numbers = range(200 * len(written), 200 * len(written) + 200)
-            writer.stdin.writelines(f"put k{n % 50_000} {n:0100}\n" if n % 7 else f"delete k{n % 50_000}\n" for n in numbers)
+            writer.stdin.writelines(
+                f"put k{n % 50_000} {n:0100}\n" if n % 8 else f"delete k{(n - 999) % 50_000}\n" for n in numbers
+            )
             writer.stdin.flush()
             written.append(time.monotonic() - started)
 
@@ -121,13 +136,13 @@ def test_a_standby_follows_through_kills_and_serves_soon_after_the_loss(minio):
         new_token = int(second.cli(*token).stdout)
         outage = time.monotonic() - lost_at
         rate = 200 * len(written) / written[-1]
-        print(f"{rate:.0f} writes/s, {len(backups(url))} backups, at most {max(lags)} s behind, serves after {outage:.1f} s")
+        print(
+            f"{rate:.0f} writes/s, {len(backups(url))} backups, at most {max(lags)} s behind, serves after {outage:.1f} s"
+        )
         assert rate > 1950 and max(lags) <= 30 and outage < 10 and new_token > old_token
         assert sum(".point" in row["change"] for row in second.ask("audit")) == 2, "one load, and the promotion"
         check.ctl("restore", url, "--at", point)
         assert keys_of(second, "k") == keys_of(check, "k")
-
-
 
 
 def measure(node, *words):
@@ -143,19 +158,37 @@ def test_ten_million_changes_take_little_memory(scratch):
         with tool("rushkvctl", node, "backup", "run", url, "--point-every=2s"):
             poll("there is a backup", lambda: backups(url), WAIT_MAX)
             # It puts each of a million keys nine times, and then deletes them.
-            node.cli("bench", "batch", "--clients=2", "--keys=1000000", "--count=70313", "--value-size=100", "--duration=1h", timeout=1800)
+            node.cli(
+                "bench",
+                "batch",
+                "--clients=2",
+                "--keys=1000000",
+                "--count=70313",
+                "--value-size=100",
+                "--duration=1h",
+                timeout=1800,
+            )
             time.sleep(5)
         history = test_backup.data("backup", "history", url, "--prefix=bench:")
         changes = sum(row["puts"] + row["deletes"] for row in history)
         assert changes >= 9_900_000, history
-        undo = ["restore", url, "--prefix=bench:", f"--undo={history[len(history) // 2]['from']}..{history[-1]['to']}", "--yes"]
-        commands = {
-            "verify": ["backup", "verify", url],
-            "history of a prefix": ["backup", "history", url, "--prefix=bench:"],
-            "history of a key": ["backup", "history", url, "--key=bench:1"],
-            "undo of a tenth": [*undo[:2], "--prefix=bench:0", *undo[3:], "--dry-run"],
-            "undo of all": undo,
-        }
-        results = {name: measure(node, *words) for name, words in commands.items()}
-        print(changes, "changes; seconds and MiB:", results)
-        assert all(mebibytes <= 256 for _, mebibytes in results.values())
+        window = f"--undo={history[len(history) // 2]['from']}..{history[-1]['to']}"
+        for number in range(3):
+            commands = {
+                "verify": ["backup", "verify", url],
+                "history of a prefix": ["backup", "history", url, "--prefix=bench:"],
+                "history of a key": ["backup", "history", url, "--key=bench:000000017"],
+                "undo of 100,000 deletes": [
+                    "restore",
+                    url,
+                    f"--prefix=bench:000{number}",
+                    window,
+                    "--only=deletes",
+                    "-y",
+                ],
+            }
+            if number == 2:
+                commands["undo of a million keys"] = ["restore", url, "--prefix=bench:", window, "-y"]
+            results = {name: measure(node, *words) for name, words in commands.items()}
+            print(changes, "changes; seconds and MiB:", results)
+            assert all(mebibytes <= 256 for _, mebibytes in results.values())

@@ -220,7 +220,7 @@ pub struct Restore {
     /// Also replace the keys that exist
     #[arg(long, requires = "prefix")]
     pub overwrite: bool,
-    /// Take back the changes below the prefix between two times, but no later ones: 20m..10m, or 20m.. up to now
+    /// Take back the changes below the prefix between the points around two times, and keep later ones: 20m..10m, or 20m.. up to now
     #[arg(long, value_name = "FROM..TO", value_parser = window, requires = "prefix")]
     #[arg(conflicts_with_all = ["at", "backup", "salvage", "into", "overwrite"])]
     pub undo: Option<Window>,
@@ -254,7 +254,7 @@ fn window(text: &str) -> Result<Window, String> {
     let (from, to) = text.split_once("..").ok_or("use two times with .. between them, such as 20m..10m")?;
     let to = if to.trim().is_empty() { text::unix_ms() } else { text::past(to)? };
     let from = text::past(from)?;
-    (from < to)
+    (from <= to)
         .then_some(Window { from, to })
         .ok_or_else(|| "the earlier time must come first, as in 20m..10m".into())
 }

@@ -14,6 +14,7 @@ use super::location::Target;
 use super::names::BackupName;
 use super::timeline::{Dated, Timeline, late_after};
 use super::{Result, place_of, verify};
+use crate::terminal::Fault;
 
 /// How many files are read concurrently.
 const READS_MAX: usize = 4;
@@ -64,10 +65,11 @@ impl Chain<'_> {
         Ok(Chain { first, last: steps.last().map_or(first, |step| step.to), steps })
     }
 
-    /// Returns the steps that have changes from between two times.
+    /// Returns the steps that have changes from between two times. Two points can have the same time.
     pub fn within(&self, from: u64, to: u64) -> &[Step<'_>] {
-        let steps = &self.steps[self.steps.partition_point(|step| step.to.at <= from)..];
-        &steps[..steps.partition_point(|step| step.from.at < to)]
+        let steps =
+            &self.steps[self.steps.partition_point(|step| step.to.at <= from && step.from.at < from)..];
+        &steps[..steps.partition_point(|step| step.from.at < to || step.to.at <= to)]
     }
 }
 
@@ -101,6 +103,8 @@ pub fn segment_count(steps: &[Step]) -> u64 {
 pub enum Part<'a> {
     Step(Box<Opened<'a>>),
     Segment(u64, Vec<Frame>),
+    /// What is wrong with a segment. The later ones can still be read.
+    Damage(String),
 }
 
 /// A step whose points have been read.
@@ -131,6 +135,7 @@ enum File<'a> {
         to: Box<Point>,
     },
     Segment(u64, Segment),
+    Damage(String),
 }
 
 /// Reads consecutive steps, a few files ahead. Each change occurs once, and those of a key are in order.
@@ -145,7 +150,10 @@ pub fn read<'a>(target: &'a Target, steps: &'a [Step<'a>]) -> impl Stream<Item =
     };
     let read = move |(is_first, step, number): (bool, Step<'a>, Option<u64>)| async move {
         Ok(match number {
-            Some(number) => File::Segment(number, target.read(step.to.name.backup.segment(number)).await?),
+            Some(number) => match target.read(step.to.name.backup.segment(number)).await {
+                Err(Fault::Damage(damage)) => File::Damage(damage),
+                segment => File::Segment(number, segment?),
+            },
             None => File::Points {
                 step,
                 from: point(is_first.then_some(step.from)).await?,
@@ -165,6 +173,7 @@ pub fn read<'a>(target: &'a Target, steps: &'a [Step<'a>]) -> impl Stream<Item =
             let old_copies = if step.crosses() { base.unwrap_or_default().copies } else { copies };
             Part::Step(Box::new(Opened { step, point: *to, old_copies }))
         }
+        File::Damage(damage) => Part::Damage(damage),
         File::Segment(number, Segment { mut frames }) => {
             for frame in frames.iter_mut().filter(|_| !known.is_empty()) {
                 frame

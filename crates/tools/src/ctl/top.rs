@@ -121,6 +121,8 @@ fn print(mut top: v1::TopResponse, rows_max: Option<usize>, printer: &mut Printe
         let mut rows: Vec<Vec<Cell>> = rows.into_iter().take(rows_max).map(cells).collect();
         match format {
             Format::Json => drop(json.insert(name.into(), table::rows_json(&columns, &rows))),
+            // Only a user without the rule `monitor` gets no node.
+            Format::Table if top.nodes.is_empty() && matches!(name, "partitions" | "nodes") => {}
             Format::Table if columns.is_empty() => tables.push(format!("{if_empty}\n")),
             Format::Table => tables.push(fitted_table(&columns, rows, width) + &gap),
             Format::Plain => {

@@ -49,15 +49,16 @@ impl Interval {
     }
 }
 
-/// Returns whether there was nothing to show.
+/// Returns whether there was nothing to show. Sets `damage` if a segment can't be read.
 pub async fn show(
     target: &Target,
     steps: &[Step<'_>],
     prefix: &[u8],
     place: &Place,
+    damage: &mut Option<String>,
     printer: &mut Printer,
 ) -> Result<bool> {
-    let all = count(target, steps, prefix, printer).await?;
+    let all = count(target, steps, prefix, damage, printer).await?;
     let mut shown: Vec<Interval> = all.iter().copied().filter(|it| it.total() > 0 || it.has_gap).collect();
     let is_table = printer.format() == Format::Table;
     if is_table && shown.len() > ROWS_MAX {
@@ -80,7 +81,7 @@ pub async fn show(
     printer.rows(&columns, &shown.iter().map(row).collect::<Vec<_>>())?;
     printer.flush()?;
     if shown.iter().any(|it| it.has_gap) {
-        printer.message("warning: in a gap, no backup has followed the changes, so some may be missing");
+        printer.message("warning: in a gap, the backups may lack changes");
     }
     if let Some((Interval { from, to, deletes, .. }, prefix)) =
         largest_deletion(&all).zip(shell::word(prefix))
@@ -92,6 +93,11 @@ pub async fn show(
             text::exact_time(from),
             text::exact_time(to)
         ));
+        if all.last().is_some_and(|last| last.to == to) {
+            printer.message(
+                "That deletion may have gone on after the last row. If so, look again after the next point.",
+            );
+        }
     }
     Ok(all.iter().all(|it| it.total() == 0))
 }
@@ -100,6 +106,7 @@ async fn count(
     target: &Target,
     steps: &[Step<'_>],
     prefix: &[u8],
+    damage: &mut Option<String>,
     printer: &Printer,
 ) -> Result<Vec<Interval>> {
     let bar = bar(printer, chain::segment_count(steps), "reading");
@@ -128,7 +135,11 @@ async fn count(
                 }
                 bar.inc(1);
             }
-            (Part::Segment(..), None) => {}
+            (Part::Damage(problem), Some(interval)) => {
+                interval.has_gap = true;
+                *damage = Some(problem);
+            }
+            (Part::Segment(..) | Part::Damage(_), None) => {}
         }
     }
     Ok(intervals)

@@ -84,13 +84,14 @@ impl Rows {
     }
 }
 
-/// Returns whether there was nothing to show.
+/// Returns whether there was nothing to show. Sets `damage` if a segment can't be read.
 pub async fn show(
     target: &Target,
     start: &Dated,
     steps: &[Step<'_>],
     selection: &Selection,
     limit: usize,
+    damage: &mut Option<String>,
     printer: &mut Printer,
 ) -> Result<bool> {
     let mut rows = Rows { limit, to: start.at, ..Rows::default() };
@@ -106,7 +107,7 @@ pub async fn show(
     let mut parts = Box::pin(chain::read(target, steps));
     loop {
         let part = parts.try_next().await?;
-        if is_missing && rows.last.1 && !matches!(part, Some(Part::Segment(..))) {
+        if is_missing && rows.last.1 && matches!(part, None | Some(Part::Step(_))) {
             rows.add(
                 "gone",
                 Some(&Change { key: key.unwrap_or_default().to_vec().into(), ..Change::default() }),
@@ -120,6 +121,11 @@ pub async fn show(
                 if opened.is_gap() {
                     rows.add("gap", None);
                 }
+            }
+            Some(Part::Damage(problem)) => {
+                rows.add("gap", None);
+                is_missing = false;
+                *damage = Some(problem);
             }
             Some(Part::Segment(_, frames)) => {
                 for Frame { changes, page, .. } in &frames {

@@ -14,28 +14,34 @@ use changes::Selection;
 
 pub async fn show(args: History, printer: &mut Printer) -> Outcome {
     let (from, to) = (args.from.unwrap_or(0), args.to.unwrap_or(u64::MAX));
-    if from >= to {
+    if from > to {
         return Err(Fault::Usage("--from must be before --to".into()));
     }
     let target = Target::open(&args.place)?;
     let catalog = inspect::read_catalog(&target, None, printer).await?;
     let chain = Chain::of(&catalog)?;
     let (oldest, newest, steps) = (chain.first, chain.last, chain.within(from, to));
-    let start = steps.first().map_or(if to <= oldest.at { oldest } else { newest }, |step| step.from);
+    let reach = format!("reach from {} to {}", text::exact_time(oldest.at), text::exact_time(newest.at));
+    if to < oldest.at {
+        return Err(Fault::not_found(format!("the backups {reach}; use a later --to")));
+    }
+    let start = steps.first().map_or(if to == oldest.at { oldest } else { newest }, |step| step.from);
+    let mut damage = None;
     let prefix = args.prefix.unwrap_or_default().into_vec();
     let selection = match args.key {
         Some(key) => Some(Selection::Key(key.into_vec())),
         None => args.keys.then(|| Selection::Prefix(prefix.clone())),
     };
     let is_empty = match selection {
-        Some(selection) => changes::show(&target, start, steps, &selection, args.limit, printer).await?,
-        None => activity::show(&target, steps, &prefix, &args.place, printer).await?,
+        Some(selection) => {
+            changes::show(&target, start, steps, &selection, args.limit, &mut damage, printer).await?
+        }
+        None => activity::show(&target, steps, &prefix, &args.place, &mut damage, printer).await?,
     };
     if is_empty {
         let hint = if prefix.ends_with(b"*") { " A prefix takes no *." } else { "" };
-        printer.message(&format!("The backups have no such change.{hint}"));
+        printer.message(&format!("The backups have no record of this in that time.{hint}"));
     }
-    let (oldest, newest) = (text::exact_time(oldest.at), text::exact_time(newest.at));
-    printer.message(&format!("The backups reach from {oldest} to {newest}."));
-    Ok(0)
+    printer.message(&format!("The backups {reach}."));
+    damage.map_or(Ok(0), |damage| Err(Fault::Damage(format!("{damage}; its changes are shown as a gap"))))
 }

@@ -133,6 +133,11 @@ impl Standby<'_> {
                         *exit = EXIT_SALVAGED;
                         stage
                     }
+                    (Err(Fault::Damage(damage)), Some(_)) => {
+                        return Err(Fault::Damage(format!(
+                            "{damage}; to promote at the point that the standby has, add --salvage"
+                        )));
+                    }
                     (advanced, _) => advanced?,
                 },
             };
@@ -186,6 +191,9 @@ impl Standby<'_> {
         self.found = found?;
         self.catalog.refresh().await?;
         let Some(restore) = self.found.restore.as_ref().filter(|_| !self.replaces) else { return Ok(None) };
+        if matches!(restore.expired_before_unix_ms, STANDBY_FOLLOWS | STANDBY_IS_PROMOTED) {
+            self.check_target(&self.name(&restore.point)?)?;
+        }
         match (restore.expired_before_unix_ms, self.mark()) {
             (STANDBY_IS_PROMOTED, _) => Ok(Some(Stage::Sealed(self.name(&restore.point)?))),
             (STANDBY_FOLLOWS, Some(mark)) if mark.from == mark.to => {
@@ -199,6 +207,19 @@ impl Standby<'_> {
                 "a restore is in progress; finish it, or discard it with --follow --replace".into(),
             )),
         }
+    }
+
+    /// The points of two targets can't be compared, and a wrong URL must not replace the keys or supply the users.
+    fn check_target(&self, loaded: &PointName) -> Result<()> {
+        let (own, found) = (&loaded.backup, &self.catalog.newest()?.name.backup);
+        if own.target == found.target {
+            return Ok(());
+        }
+        Err(refused(format!(
+            "the standby follows cluster {} in the target {:08x}, but {} is the target {:08x} of cluster {}; check the \
+             URL, or discard the standby's keys with --follow --replace",
+            own.cluster_id, own.target, self.catalog.target, found.target, found.cluster_id
+        )))
     }
 
     /// Imports the next step, finishes the present one, or else loads a whole backup.
@@ -310,6 +331,7 @@ impl Standby<'_> {
                     Ok(Part::Segment(number, frames)) => {
                         Some((number, Ok(frames.into_iter().map(without_page).collect())))
                     }
+                    Ok(Part::Damage(damage)) => Some((0, Err(Fault::Damage(damage)))),
                     Err(fault) => Some((0, Err(fault))),
                 })
             })

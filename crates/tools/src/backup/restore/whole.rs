@@ -173,7 +173,7 @@ pub async fn close(
     let begin = begin(restore, [newest, restored], data_bytes(restored));
     let mut closed = describe(&begin, client).await?;
     printer.message(match restore.expired_before_unix_ms {
-        STANDBY_FOLLOWS => "The cluster is a standby, and serves no keys until it is promoted.",
+        STANDBY_FOLLOWS => "Loading the backup. The standby serves no keys until it is promoted.",
         _ => "The cluster serves no keys until the restore is complete. If it is interrupted, run it again.",
     });
     if restore.replaces != 0 {

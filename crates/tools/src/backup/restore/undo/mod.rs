@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use rushkv_client::{Client, Write};
+use rushkv_client::{Client, Precondition, Write};
 use rushkv_protocol::Action;
 use rushkv_protocol::proto::v1::{Cut, IdentifyResponse};
 use tokio::time::sleep;
@@ -26,13 +26,26 @@ use crate::terminal::fault::EXIT_SALVAGED;
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Fault, Outcome, Printer, text};
 use plan::{Counts, Plan, Share, Undo};
-use writer::{Writer, print_skipped};
+use writer::{Writer, print_skipped, unless_closed};
 
 /// The table for this many keys takes 86 MB. With more, the backup is read once for each share of the keys.
 const KEYS_MAX: usize = 1_800_000;
 
 /// An undo waits for a point that it needs only to see the newest changes if that is due within this many milliseconds.
 const WAIT_MAX_MS: u64 = 30_000;
+
+/// A step that may lack changes.
+struct Gap {
+    from: u64,
+    to: u64,
+    damage: Option<String>,
+}
+
+impl Gap {
+    fn new(step: &Step, damage: Option<String>) -> Gap {
+        Gap { from: step.from.at, to: step.to.at, damage }
+    }
+}
 
 struct Job<'a> {
     target: &'a Target,
@@ -45,19 +58,19 @@ struct Job<'a> {
 
 pub async fn undo(
     mut catalog: Catalog,
-    Window { from, to }: Window,
+    wanted @ Window { from, to }: Window,
     args: &Restore,
     cluster: &IdentifyResponse,
     client: &Client,
     printer: &mut Printer,
 ) -> Outcome {
-    wait_for_point(&mut catalog, to, printer).await?;
+    let is_current = wait_for_point(&mut catalog, to, printer).await?;
     let chain = Chain::of(&catalog)?;
     let (oldest, newest, window) = (chain.first, chain.last, chain.within(from, to));
-    let (Some(first), Some(last), true) = (window.first(), window.last(), from >= oldest.at) else {
+    let (Some(first), Some(last)) = (window.first(), window.last()) else {
         let (oldest, newest) = (text::exact_time(oldest.at), text::exact_time(newest.at));
         return Err(Fault::not_found(format!(
-            "the backups only have the changes from {oldest} to {newest}; use a window that starts in that time"
+            "the backups only have the changes from {oldest} to {newest}; use a window in that time"
         )));
     };
     check_cluster(window, cluster)?;
@@ -75,8 +88,15 @@ pub async fn undo(
         pending.append(&mut made.rest);
         shares.push(made.share);
     }
-    let mut is_whole = warn_of_gaps(&gaps, last.to.at, to, printer);
-    if counts == Counts::default() {
+    let mut is_whole = warn_of_gaps(&gaps, Window { from: first.from.at, to: last.to.at }, wanted, printer);
+    if !is_current || *newest.name.backup.cluster_id != *cluster.cluster_id {
+        printer.message(&format!(
+            "warning: no backup has followed this cluster since {}; a key that was written and deleted again since then \
+             looks unchanged, and comes back",
+            text::exact_time(newest.at)
+        ));
+    }
+    if counts == Counts::default() && is_whole {
         let hint = if prefix.ends_with(b"*") {
             "a prefix takes no *"
         } else {
@@ -112,7 +132,7 @@ pub async fn undo(
             "Nothing was changed, and the right to write was not checked. This would be the result:",
         );
     }
-    printer.record(&[
+    unless_closed(printer.record(&[
         (column("From", "from"), text::exact_time(first.from.at).into()),
         (column("To", "to"), text::exact_time(last.to.at).into()),
         (column("Put back", "put_back"), Cell::Number(writer.put_back)),
@@ -120,13 +140,13 @@ pub async fn undo(
         (column("Already as before", "already"), Cell::Number(writer.already)),
         (column("Skipped, changed later", "skipped"), Cell::Number(writer.skipped)),
         (column("Expired since", "expired"), Cell::Number(expired)),
-    ])?;
+    ]))?;
     Ok(if is_whole { 0 } else { EXIT_SALVAGED })
 }
 
 /// While a runner adds points, waits for the one that ends the window. If that takes only seconds, it also waits for one that
-/// is newer than this command: a key that was written and deleted again since would look unchanged.
-async fn wait_for_point(catalog: &mut Catalog, end: u64, printer: &mut Printer) -> Result<()> {
+/// is newer than this command: a key that was written and deleted again since would look unchanged. Returns whether it has that point.
+async fn wait_for_point(catalog: &mut Catalog, end: u64, printer: &mut Printer) -> Result<bool> {
     let started = text::unix_ms();
     let mut is_noted = false;
     loop {
@@ -135,7 +155,7 @@ async fn wait_for_point(catalog: &mut Catalog, end: u64, printer: &mut Printer) 
         let is_running =
             catalog.is_continuous(newest) && text::unix_ms() <= newest.at + late_after(interval_ms);
         if !is_running || newest.at >= if interval_ms <= WAIT_MAX_MS { end.max(started) } else { end } {
-            return Ok(());
+            return Ok(newest.at >= started);
         }
         if !std::mem::replace(&mut is_noted, true) {
             printer.message("Waiting for the next point of the backup.");
@@ -165,28 +185,32 @@ fn check_cluster(window: &[Step], cluster: &IdentifyResponse) -> Result<()> {
     }
 }
 
-/// Returns whether the backups have all changes of the window, which ends at the point `last`, and should reach `wanted`.
-fn warn_of_gaps(gaps: &[(u64, u64)], last: u64, wanted: u64, printer: &mut Printer) -> bool {
-    for &(from, to) in gaps {
-        let consequence = match from < last {
+/// Returns whether the backups have all changes that are `wanted`. `found` has the times of the points around them.
+fn warn_of_gaps(gaps: &[Gap], found: Window, wanted: Window, printer: &mut Printer) -> bool {
+    for &Gap { from, to, ref damage } in gaps {
+        let consequence = match from < found.to {
             true => {
                 "its changes may stay; restore --prefix with --at puts back the keys that are still missing"
             }
             false => "a key that was created and deleted again in it counts as unchanged",
         };
         let (from, to) = (text::exact_time(from), text::exact_time(to));
-        printer.message(&format!("warning: the backups have a gap from {from} to {to}; {consequence}"));
+        let why = damage.as_ref().map_or_else(String::new, |damage| format!(", because {damage}"));
+        printer.message(&format!("warning: the backups have a gap from {from} to {to}{why}; {consequence}"));
     }
-    if last < wanted {
-        printer
-            .message(&format!("warning: the backups end at {}; later changes stay", text::exact_time(last)));
+    let is_covered = found.from <= wanted.from && wanted.to <= found.to;
+    if !is_covered {
+        let (from, to) = (text::exact_time(found.from), text::exact_time(found.to));
+        printer.message(&format!(
+            "warning: the backups cover only {from}..{to} of the window; other changes stay"
+        ));
     }
-    last >= wanted && gaps.iter().all(|(from, _)| *from >= last)
+    is_covered && gaps.iter().all(|gap| gap.from >= found.to && gap.damage.is_none())
 }
 
 fn ask(counts: &Counts, span: &str, args: &Restore, printer: &mut Printer) -> Result<()> {
     let Counts { deleted, overwritten, created, changed_later } = counts;
-    printer.message(&format!("The window is {span}, from point to point."));
+    printer.message(&format!("Widened to the points of the backup, the window is {span}."));
     printer.message(&format!("  Deleted keys to put back:      {deleted}"));
     if args.only.is_none() {
         printer.message(&format!("  Overwritten keys to reset:     {overwritten}"));
@@ -202,8 +226,8 @@ fn ask(counts: &Counts, span: &str, args: &Restore, printer: &mut Printer) -> Re
 }
 
 impl Job<'_> {
-    /// Also replaces `gaps` with the times of those that it has met.
-    async fn plan(&self, share: Share, gaps: &mut Vec<(u64, u64)>, printer: &Printer) -> Result<Plan> {
+    /// Also replaces `gaps` with those that it has met.
+    async fn plan(&self, share: Share, gaps: &mut Vec<Gap>, printer: &Printer) -> Result<Plan> {
         let mut plan = Plan::new(share, KEYS_MAX, self.args.only.is_some());
         let bar = bar(printer, chain::segment_count(self.steps), "reading the changes");
         let mut parts = Box::pin(chain::read(self.target, self.steps));
@@ -216,7 +240,10 @@ impl Job<'_> {
                         plan.end_window();
                     }
                     begun += 1;
-                    gaps.extend(opened.is_gap().then_some((opened.step.from.at, opened.step.to.at)));
+                    gaps.extend(opened.is_gap().then(|| Gap::new(&opened.step, None)));
+                }
+                Part::Damage(damage) => {
+                    gaps.extend(self.steps[..begun].last().map(|step| Gap::new(step, Some(damage))))
                 }
                 Part::Segment(_, frames) => {
                     let changes = frames.iter().flat_map(|frame| &frame.changes);
@@ -272,21 +299,21 @@ impl Job<'_> {
                         ttl_ms: (expiry > 0).then(|| (expiry - now).max(1)),
                     })
                 });
-                if old.is_some() && put.is_none() && condition == Some(rushkv_client::Precondition::Absent) {
+                if old.is_some() && put.is_none() && condition == Some(Precondition::Absent) {
                     *expired += 1;
                     continue;
                 }
                 let write = Write::new(key.to_vec(), put.unwrap_or(Action::Delete));
                 if writer.add(write.only_if(condition.unwrap_or_default())) {
                     let skipped = writer.flush(client).await?;
-                    bar.suspend(|| print_skipped(&skipped, printer))?;
+                    unless_closed(bar.suspend(|| print_skipped(&skipped, printer)))?;
                 }
             }
             bar.inc(1);
         }
         let skipped = writer.flush(client).await?;
         drop(bar);
-        print_skipped(&skipped, printer)?;
+        unless_closed(print_skipped(&skipped, printer))?;
         if let count @ 1.. = plan.remaining() {
             let why = damage.unwrap_or_else(|| "the backup lacks them".into());
             printer.message(&format!("warning: the old values of {count} keys can't be read: {why}"));

@@ -8,7 +8,7 @@ use rushkv_protocol::limits::BATCH_OPERATIONS_MAX;
 
 use crate::backup::Result;
 use crate::backup::restore::BATCH_BYTES;
-use crate::terminal::{Format, Printer, text};
+use crate::terminal::{Fault, Format, Printer, text};
 
 /// How many keys are read at once. Their values can be large.
 const READS_MAX: usize = 64;
@@ -91,4 +91,9 @@ pub fn print_skipped(keys: &[Bytes], printer: &mut Printer) -> Result<()> {
         }
     }
     printer.flush()
+}
+
+/// A reader such as `head` must neither stop the undo halfway, nor hide its exit code.
+pub fn unless_closed(printed: Result<()>) -> Result<()> {
+    if matches!(printed, Err(Fault::Pipe)) { Ok(()) } else { printed }
 }
