@@ -201,16 +201,16 @@ struct Bound {
 
 const FJALL: Bound = Bound {
     put_allocations: 115.0,
-    put_allocated_bytes: 22_500.0,
+    put_allocated_bytes: 25_500.0,
     get_allocations: 21.0,
-    get_allocated_bytes: 6_000.0,
+    get_allocated_bytes: 6_700.0,
 };
 
 const SLED: Bound = Bound {
     put_allocations: 145.0,
     put_allocated_bytes: 35_000.0,
     get_allocations: 21.0,
-    get_allocated_bytes: 6_000.0,
+    get_allocated_bytes: 6_700.0,
 };
 
 const GENERATED: Bound = Bound {

@@ -274,7 +274,9 @@ impl Share {
         let user = self.user.as_deref();
         let held = user.map_or(0, |user| user.held[resource as usize].load(Relaxed));
         let (max, limit) = self.pools.limit(resource, user, total.saturating_sub(held));
-        (max.saturating_sub(total) / resource.parts()).min(limit.saturating_sub(held))
+        let part = (max.saturating_sub(total) / resource.parts()).min(limit.saturating_sub(held));
+        // Responses that can't be refused may overfill the pool. Without users, nothing else then leaves room for a small one.
+        if user.is_none() && matches!(resource, Resource::Responses) { part.max(max >> 16) } else { part }
     }
 
     /// Returns how much of a resource the connection holds.
@@ -524,6 +526,15 @@ pub mod tests {
             let _held: Vec<_> = (0..1000).map(|_| fill(&pools, user, 1, Requests, 3 << 20)).collect();
             pools.share(user.and(Some("other")), None).reserve(Requests, 2 << 20).unwrap();
         }
+    }
+
+    #[test]
+    fn a_small_response_fits_after_others_have_overfilled_the_pool() {
+        let pools = pools(256 << 20);
+        let _held = pools.share(None, None).reserve_unchecked(Responses, 257 << 20);
+        let share = pools.share(None, None);
+        let _small = share.reserve(Responses, 4096).unwrap();
+        share.check_room(Responses, 1).unwrap_err();
     }
 
     #[test]
