@@ -19,6 +19,9 @@ use crate::terminal::Fault;
 /// How many files are read concurrently.
 const READS_MAX: usize = 4;
 
+/// A backup counts as killed once another one has a point that is this much later than its next one should be.
+const STALL_MAX_MS: u64 = 20_000;
+
 #[derive(Debug, Clone, Copy)]
 pub struct Step<'a> {
     pub from: &'a Dated,
@@ -77,7 +80,7 @@ impl Chain<'_> {
 pub fn steps<'a>(catalog: &'a Catalog, start: &'a Dated) -> Vec<Step<'a>> {
     let timeline = &catalog.timeline;
     let may_continue = |last: &Dated| {
-        let is_due = |newest: &Dated| newest.at <= last.at + late_after(last.name.interval_ms);
+        let is_due = |newest: &Dated| newest.at <= last.at + late_after(last.name.interval_ms) + STALL_MAX_MS;
         catalog.is_continuous(last) && timeline.0.last().is_some_and(is_due)
     };
     let mut backups: BTreeMap<&BackupName, Vec<&Dated>> = BTreeMap::new();

@@ -110,8 +110,7 @@ pub async fn undo(
     ask(&counts, &span, args, printer)?;
 
     let start = verify::point(job.target, &first.from.name).await?.cut;
-    let mut writer = Writer::default();
-    writer.is_dry_run = args.dry_run;
+    let mut writer = Writer::new(client.clone(), args.dry_run);
     let mut expired = 0;
     let all = async {
         for share in shares.into_iter().rev() {
@@ -119,7 +118,7 @@ pub async fn undo(
                 Some(plan) => plan,
                 None => job.plan(share, &mut gaps, printer).await?,
             };
-            is_whole &= job.carry_out(plan, &start, &mut writer, &mut expired, client, printer).await?;
+            is_whole &= job.carry_out(plan, &start, &mut writer, &mut expired, printer).await?;
         }
         Result::Ok(())
     };
@@ -135,10 +134,10 @@ pub async fn undo(
     unless_closed(printer.record(&[
         (column("From", "from"), text::exact_time(first.from.at).into()),
         (column("To", "to"), text::exact_time(last.to.at).into()),
-        (column("Put back", "put_back"), Cell::Number(writer.put_back)),
-        (column("Removed", "removed"), Cell::Number(writer.removed)),
-        (column("Already as before", "already"), Cell::Number(writer.already)),
-        (column("Skipped, changed later", "skipped"), Cell::Number(writer.skipped)),
+        (column("Put back", "put_back"), Cell::Number(writer.tally.put_back)),
+        (column("Removed", "removed"), Cell::Number(writer.tally.removed)),
+        (column("Already as before", "already"), Cell::Number(writer.tally.already)),
+        (column("Skipped, changed later", "skipped"), Cell::Number(writer.tally.skipped)),
         (column("Expired since", "expired"), Cell::Number(expired)),
     ]))?;
     Ok(if is_whole { 0 } else { EXIT_SALVAGED })
@@ -268,7 +267,6 @@ impl Job<'_> {
         start: &Cut,
         writer: &mut Writer,
         expired: &mut u64,
-        client: &Client,
         printer: &mut Printer,
     ) -> Result<bool> {
         let began = self.window.first().map_or(0, |step| step.from.latest);
@@ -304,14 +302,14 @@ impl Job<'_> {
                     continue;
                 }
                 let write = Write::new(key.to_vec(), put.unwrap_or(Action::Delete));
-                if writer.add(write.only_if(condition.unwrap_or_default())) {
-                    let skipped = writer.flush(client).await?;
+                let skipped = writer.add(write.only_if(condition.unwrap_or_default())).await?;
+                if !skipped.is_empty() {
                     unless_closed(bar.suspend(|| print_skipped(&skipped, printer)))?;
                 }
             }
             bar.inc(1);
         }
-        let skipped = writer.flush(client).await?;
+        let skipped = writer.flush().await?;
         drop(bar);
         unless_closed(print_skipped(&skipped, printer))?;
         if let count @ 1.. = plan.remaining() {
