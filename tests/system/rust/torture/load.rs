@@ -3,9 +3,10 @@
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use rushkv_testkit::time_limits::scaled;
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Timeout for the last calls and the check.
+/// Timeout for the last calls and the check. On a busy machine, more outcomes are unknown, so its search takes longer.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub struct Load {
@@ -56,7 +57,7 @@ impl Load {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return status.code();
             }
-            assert!(started.elapsed() < EXIT_TIMEOUT, "the check does not finish: {}", self.talk());
+            assert!(started.elapsed() < scaled(EXIT_TIMEOUT), "the check does not finish: {}", self.talk());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
