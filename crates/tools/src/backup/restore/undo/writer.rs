@@ -14,7 +14,7 @@ use crate::terminal::{Fault, Format, Printer, text};
 /// How many keys a batch reads at once. Their values can be large.
 const READS_MAX: usize = 64;
 
-/// How many batches are under way while the backup is read further. A key is in only one, so their order does not matter.
+/// How many batches are in flight while the backup is read further. A key is in only one, so their order does not matter.
 const BATCHES_MAX: usize = 4;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -63,7 +63,7 @@ impl Writer {
         self.send(0).await
     }
 
-    /// Starts the batch, and waits until at most `running_max` are under way.
+    /// Starts the batch, and waits until at most `running_max` are in flight.
     async fn send(&mut self, running_max: usize) -> Result<Vec<Bytes>> {
         self.bytes = 0;
         self.running.spawn(settle(self.client.clone(), std::mem::take(&mut self.batch), self.is_dry_run));
