@@ -90,8 +90,10 @@ impl Deletions {
         if running.len() > PREFIXES_MAX {
             let pairs = running.windows(2).map(|pair| shared(&pair[0].prefix, &pair[1].prefix));
             let prefix = pairs.max_by_key(|prefix| prefix.len()).unwrap_or_default().to_vec();
-            let merged = running.extract_if(.., |it| it.prefix.starts_with(&prefix)).reduce(Deletion::merge);
-            let at = running.partition_point(|it| it.prefix < prefix);
+            let merged = running
+                .extract_if(.., |deletion| deletion.prefix.starts_with(&prefix))
+                .reduce(Deletion::merge);
+            let at = running.partition_point(|deletion| deletion.prefix < prefix);
             running.splice(at..at, merged);
         }
     }
@@ -102,18 +104,24 @@ impl Deletions {
         let has_ended = |deletion: &Deletion| now.abs_diff(deletion.to) >= PAUSE_MS;
         let mut due = Vec::new();
         for running in self.0.values_mut() {
-            let is_complete = |it: &Deletion| has_ended(it) && (is_large(it) || it.is_continued);
-            due.extend(running.extract_if(.., |it| is_complete(it)).filter(|it| it.keys > 0));
-            for long in running.iter_mut().filter(|it| is_large(it) && now.abs_diff(it.from) >= PART_MS) {
+            let is_complete =
+                |deletion: &Deletion| has_ended(deletion) && (is_large(deletion) || deletion.is_continued);
+            due.extend(
+                running.extract_if(.., |deletion| is_complete(deletion)).filter(|deletion| deletion.keys > 0),
+            );
+            for long in running
+                .iter_mut()
+                .filter(|deletion| is_large(deletion) && now.abs_diff(deletion.from) >= PART_MS)
+            {
                 due.push(long.clone());
                 (long.keys, long.from, long.is_continued) = (0, long.to, true);
             }
             // A job may empty several small prefixes, one after the other.
-            let ended: Vec<Deletion> = running.extract_if(.., |it| has_ended(it)).collect();
+            let ended: Vec<Deletion> = running.extract_if(.., |deletion| has_ended(deletion)).collect();
             let Some(small) = ended.iter().cloned().reduce(Deletion::merge) else { continue };
             if is_large(&small) {
                 due.push(small);
-            } else if running.iter().any(|it| it.from.abs_diff(small.to) < PAUSE_MS) {
+            } else if running.iter().any(|deletion| deletion.from.abs_diff(small.to) < PAUSE_MS) {
                 running.extend(ended);
                 running.sort_by(|one, other| one.prefix.cmp(&other.prefix));
             }

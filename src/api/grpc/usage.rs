@@ -38,7 +38,7 @@ impl Usage for NodeService {
         let is_visible = |quota: &v1::QuotaUsage| {
             let prefix = quota.prefix.as_bytes();
             let limits_writes =
-                caller.login().is_some_and(|it| it.user.rules.allow_some(Action::Write, prefix));
+                caller.login().is_some_and(|login| login.user.rules.allow_some(Action::Write, prefix));
             caller.may(Action::Monitor) || caller.may_read(prefix) || limits_writes
         };
         let visible = |_| self.node.quotas.refresh().into_iter().filter(is_visible).collect();

@@ -18,10 +18,11 @@ use crate::runtime::unix_ms;
 use crate::supervisor::{Ending, Pulse};
 use crate::tls::Tls;
 use crate::traffic::Traffic;
-use crate::view::{Cluster, ClusterView};
+use crate::view::ClusterView;
 
-/// Maximum number of events that wait for group 0.
-const EVENTS_MAX: usize = 64;
+/// Maximum number of events that wait for group 0, and how many of these places deletions can't take.
+const EVENTS_MAX: usize = 1024;
+const EVENTS_RESERVED: usize = 64;
 
 /// Pause between attempts to record an event.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -45,11 +46,11 @@ impl Audit {
     }
 }
 
-/// Proposes the events in order, each until group 0 has accepted or rejected it.
+/// Proposes the events in order, each until group 0 has accepted or rejected it. Routine deletions are left out.
 pub(crate) async fn run(audit: Arc<Audit>, pulse: Pulse) -> Ending {
     let mut events = audit.events.lock().await;
     while let Some((actor, action)) = pulse.wait(events.recv()).await {
-        loop {
+        while !audit.is_routine(&actor, &action) {
             match audit
                 .router
                 .metadata
@@ -85,20 +86,26 @@ pub(crate) async fn watch_secrets(audit: Arc<Audit>, pulse: Pulse, tls: Arc<Tls>
 }
 
 impl Audit {
-    /// Records the large deletions that are due. Routine ones only get a line in the log of this node.
+    /// Records the large deletions that are due. Each gets at least a line in the log of this node.
     pub(crate) fn record_deletions(&self, traffic: &Traffic) {
         let due = traffic.deletions.lock().take(unix_ms());
         for deletion in due {
-            let entry = AuditEntry::new(0, deletion.by.clone(), &deletions::describe(&deletion));
-            let is_routine = |it: Arc<Cluster>| deletions::is_routine(&entry, it.state.audit_log.iter());
-            let is_routine = self.view.cluster().is_some_and(is_routine);
-            let AuditEntry { actor, action, .. } = entry;
-            if is_routine {
-                tracing::info!(target: "audit", user = actor.name, client = actor.address, action, "routine deletion");
+            let action = deletions::describe(&deletion);
+            if self.audit_events.capacity() > EVENTS_RESERVED {
+                self.record(deletion.by, action);
             } else {
-                self.record(actor, action);
+                let Actor { name, address, .. } = deletion.by;
+                tracing::warn!(target: "audit", user = name, client = address, action, "too many deletions wait for an entry");
             }
         }
+    }
+
+    /// It is asked just before an entry is proposed, because the log then has those that were queued before it.
+    fn is_routine(&self, actor: &Actor, action: &str) -> bool {
+        let entry = AuditEntry::new(0, actor.clone(), action);
+        self.view
+            .cluster()
+            .is_some_and(|cluster| deletions::is_routine(&entry, cluster.state.audit_log.iter()))
     }
 
     /// Logs an event, and adds it to the audit log as soon as group 0 has a leader.

@@ -37,6 +37,9 @@ const SLOW_CALL_AGE_MAX: Duration = Duration::from_secs(300);
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Any user may ask, so a node collects the reports of the others at most this often. The callers that wait share the result.
+const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
+
 #[derive(Debug)]
 pub struct Top {
     pub traffic: Traffic,
@@ -44,6 +47,8 @@ pub struct Top {
     replicas: Arc<Replicas>,
     peers: Arc<Peers>,
     history: Mutex<History>,
+    /// The last report on the cluster, and when it was begun.
+    survey: tokio::sync::Mutex<Option<(Instant, v1::TopResponse)>>,
 }
 
 /// All lists start with the newest item.
@@ -68,6 +73,7 @@ impl Top {
             replicas: local.replicas.clone(),
             peers,
             history: Mutex::default(),
+            survey: tokio::sync::Mutex::default(),
         })
     }
 
@@ -140,6 +146,20 @@ impl Top {
 
     /// Describes the calls of the whole cluster. The caller has to hide the keys that its user may not read.
     pub async fn of_cluster(&self) -> Result<v1::TopResponse> {
+        let asked = Instant::now();
+        let mut last = self.survey.lock().await;
+        match &*last {
+            Some((began, top)) if *began > asked && !top.nodes.is_empty() => return Ok(top.clone()),
+            Some((began, _)) => tokio::time::sleep_until(*began + SURVEY_INTERVAL).await,
+            None => {}
+        }
+        // A caller that gives up leaves its time behind, so that it can't start the next survey early.
+        let (_, top) = last.insert((Instant::now(), v1::TopResponse::default()));
+        *top = self.ask_all().await?;
+        Ok(top.clone())
+    }
+
+    async fn ask_all(&self) -> Result<v1::TopResponse> {
         let state = self.view.metadata()?;
         let deadline = Instant::now() + REPORT_TIMEOUT;
         let reports =

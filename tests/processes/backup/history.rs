@@ -48,7 +48,7 @@ impl Site {
         let mut lines: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let counts = lines.pop().unwrap();
         let mut skipped: Vec<String> =
-            lines.iter().map(|it| it["skipped_key"].as_str().unwrap().into()).collect();
+            lines.iter().map(|line| line["skipped_key"].as_str().unwrap().into()).collect();
         skipped.sort();
         (skipped, counts)
     }
@@ -83,8 +83,50 @@ fn single_backups_have_a_history_with_gaps() {
     site.fails(&["restore", target, "--promote"], 4, "is no standby");
 }
 
+/// Returns the files of a target with this extension, oldest first.
+fn files_of(target: &str, extension: &str) -> Vec<std::path::PathBuf> {
+    let backups = fs::read_dir(target).unwrap().filter_map(|entry| fs::read_dir(entry.unwrap().path()).ok());
+    let paths = backups.flatten().map(|entry| entry.unwrap().path());
+    let mut files: Vec<_> =
+        paths.filter(|path| path.extension().is_some_and(|own| own == extension)).collect();
+    files.sort_by_key(|path| path.metadata().unwrap().modified().unwrap());
+    files
+}
+
 mod slow {
     use super::*;
+
+    #[test]
+    fn an_undo_passes_a_damaged_point_and_announces_the_keys_that_have_outlived_their_deadline() {
+        let dir = tempfile::tempdir().unwrap();
+        let (target, site) = (&path(&dir, "target"), Site::start());
+        ok(site.cli(&["put", "shop/price", "right"]));
+        let runner = site.spawn(&["backup", "run", target, "--point-every=2s"]);
+        site.next_point(target);
+        ok(site.cli(&["put", "shop/offer", "today", "--ttl=8s"]));
+        let deadline = Instant::now() + Duration::from_secs(8);
+        let before = site.next_point(target);
+        // On a slow machine, the offer has expired by now.
+        let has_outlived = site.cli(&["put", "shop/offer", "for ever", "--if-exists"]).status.success();
+        site.next_point(target);
+        let damaged = files_of(target, "point").pop().unwrap();
+        ok(site.cli(&["put", "shop/price", "wrong"]));
+        let window = format!("--undo={before}..{}", site.next_point(target));
+        std::thread::sleep(deadline.saturating_duration_since(Instant::now()) + Duration::from_secs(1));
+        fs::write(damaged, "damaged").unwrap();
+
+        let history = ok(site.ctl(&["backup", "history", target, "--key=shop/price"]));
+        assert!(history.contains("wrong") && !history.contains("gap"), "{history}");
+        let undo = ["restore", target, "--prefix=shop/", &window];
+        site.fails(&undo, 2, "that point is left out");
+        if has_outlived {
+            site.fails(&undo, 2, "Outlived keys to remove:       1");
+        }
+        let (_, counts) = site.undo(&[&undo[1..], &["--yes"]].concat());
+        drop(runner);
+        assert_eq!((&counts["put_back"], &counts["removed"]), (&1.into(), &u8::from(has_outlived).into()));
+        assert_eq!(site.keys()["shop/price"], "right");
+    }
 
     #[tokio::test]
     async fn a_deletion_is_found_and_undone_across_backups_and_a_split() {
@@ -166,12 +208,7 @@ mod slow {
         expected.extend(again);
         site.next_point(target);
         drop(runner);
-        let files =
-            fs::read_dir(target).unwrap().filter_map(|it| fs::read_dir(it.unwrap().path()).ok()).flatten();
-        let segments =
-            files.map(Result::unwrap).filter(|it| it.path().extension().is_some_and(|it| it == "data"));
-        let newest = segments.max_by_key(|it| it.metadata().unwrap().modified().unwrap()).unwrap();
-        fs::write(newest.path(), "damaged").unwrap();
+        fs::write(files_of(target, "data").pop().unwrap(), "damaged").unwrap();
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let mut undo = site.tool("rushkvctl", &["restore", target, "--prefix=shop/", &window, "--yes"]);

@@ -13,8 +13,8 @@ use super::format::{Frame, Point, Segment};
 use super::location::Target;
 use super::names::BackupName;
 use super::timeline::{Dated, Timeline, late_after};
-use super::{Result, place_of, verify};
-use crate::terminal::Fault;
+use super::{Result, bar, place_of, verify};
+use crate::terminal::{Fault, Printer};
 
 /// How many files are read concurrently.
 const READS_MAX: usize = 4;
@@ -32,7 +32,7 @@ pub struct Step<'a> {
 
 impl<'a> Step<'a> {
     pub fn between(timeline: &'a Timeline, from: &'a Dated, to: &'a Dated) -> Step<'a> {
-        let is_base = |it: &&Dated| it.name.backup == to.name.backup && it.order() <= from.order();
+        let is_base = |point: &&Dated| point.name.backup == to.name.backup && point.order() <= from.order();
         Step { from, to, base: timeline.0.iter().rfind(is_base) }
     }
 
@@ -86,7 +86,7 @@ pub fn steps<'a>(catalog: &'a Catalog, start: &'a Dated) -> Vec<Step<'a>> {
     let mut backups: BTreeMap<&BackupName, Vec<&Dated>> = BTreeMap::new();
     timeline.0.iter().for_each(|point| backups.entry(&point.name.backup).or_default().push(point));
     let step_in = |points: &Vec<&'a Dated>, from: &'a Dated| {
-        let (before, after) = points.split_at(points.partition_point(|it| it.order() <= from.order()));
+        let (before, after) = points.split_at(points.partition_point(|point| point.order() <= from.order()));
         Some(Step { from, to: after.first()?, base: before.last().copied() })
     };
     let next = |from: &'a Dated| {
@@ -96,6 +96,41 @@ pub fn steps<'a>(catalog: &'a Catalog, start: &'a Dated) -> Vec<Step<'a>> {
             .filter(|step| step.base.is_some() || !may_continue(from))
     };
     std::iter::successors(next(start), |step| next(step.to)).collect()
+}
+
+/// Runs a job that reads a chain. If it meets damage, it runs once more without the points that can't be read. The steps
+/// around them then become one, and lose no change.
+pub async fn around_damaged_points<T>(
+    mut catalog: Catalog,
+    printer: &mut Printer,
+    job: impl AsyncFn(&Catalog, &mut Printer) -> Result<T>,
+) -> Result<T> {
+    let first_damage = match job(&catalog, printer).await {
+        Err(damage @ Fault::Damage(_)) => damage,
+        result => return result,
+    };
+    let points = std::mem::take(&mut catalog.timeline.0);
+    let count = points.len();
+    let bar = bar(printer, count as u64, "checking the points");
+    let check = async |point: Dated| (verify::point(&catalog.target, &point.name).await.map(drop), point);
+    let mut checks = stream::iter(points).map(check).buffered(READS_MAX);
+    let mut intact = Vec::new();
+    while let Some((result, point)) = checks.next().await {
+        match result {
+            Ok(()) => intact.push(point),
+            Err(Fault::Damage(damage)) => {
+                bar.suspend(|| printer.message(&format!("warning: {damage}; that point is left out")));
+            }
+            Err(fault) => return Err(fault),
+        }
+        bar.inc(1);
+    }
+    drop((checks, bar));
+    if intact.is_empty() || intact.len() == count {
+        return Err(first_damage);
+    }
+    catalog.timeline.0 = intact;
+    job(&catalog, printer).await
 }
 
 pub fn segment_count(steps: &[Step]) -> u64 {
@@ -147,7 +182,7 @@ pub fn read<'a>(target: &'a Target, steps: &'a [Step<'a>]) -> impl Stream<Item =
         std::iter::once(None).chain(step.segments().map(Some)).map(move |number| (index == 0, *step, number))
     });
     let point = move |point: Option<&'a Dated>| async move {
-        future::OptionFuture::from(point.map(|it| verify::point(target, &it.name).map_ok(Box::new)))
+        future::OptionFuture::from(point.map(|point| verify::point(target, &point.name).map_ok(Box::new)))
             .await
             .transpose()
     };

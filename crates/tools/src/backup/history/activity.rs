@@ -59,16 +59,21 @@ pub async fn show(
     printer: &mut Printer,
 ) -> Result<bool> {
     let all = count(target, steps, prefix, damage, printer).await?;
-    let mut shown: Vec<Interval> = all.iter().copied().filter(|it| it.total() > 0 || it.has_gap).collect();
+    let mut shown: Vec<Interval> =
+        all.iter().copied().filter(|interval| interval.total() > 0 || interval.has_gap).collect();
     let is_table = printer.format() == Format::Table;
     if is_table && shown.len() > ROWS_MAX {
         shown = shown.chunks(shown.len().div_ceil(ROWS_MAX)).filter_map(Interval::sum).collect();
     }
     let total_max = shown.iter().map(Interval::total).fold(1, u64::max);
-    let row = |it: &Interval| {
-        let times = [it.from, it.to].map(|time| text::exact_time(time).into());
-        let last = if is_table { it.chart(total_max).into() } else { Cell::Flag(it.has_gap) };
-        times.into_iter().chain([it.puts, it.deletes, it.expiries].map(Cell::Number)).chain([last]).collect()
+    let row = |interval: &Interval| {
+        let times = [interval.from, interval.to].map(|time| text::exact_time(time).into());
+        let last = if is_table { interval.chart(total_max).into() } else { Cell::Flag(interval.has_gap) };
+        times
+            .into_iter()
+            .chain([interval.puts, interval.deletes, interval.expiries].map(Cell::Number))
+            .chain([last])
+            .collect()
     };
     let columns = [
         column("FROM", "from"),
@@ -80,7 +85,7 @@ pub async fn show(
     ];
     printer.rows(&columns, &shown.iter().map(row).collect::<Vec<_>>())?;
     printer.flush()?;
-    if shown.iter().any(|it| it.has_gap) {
+    if shown.iter().any(|interval| interval.has_gap) {
         printer.message("warning: in a gap, the backups may lack changes");
     }
     if let Some((Interval { from, to, deletes, .. }, prefix)) =
@@ -99,7 +104,7 @@ pub async fn show(
             );
         }
     }
-    Ok(all.iter().all(|it| it.total() == 0))
+    Ok(all.iter().all(|interval| interval.total() == 0))
 }
 
 async fn count(
@@ -124,7 +129,10 @@ async fn count(
                 });
             }
             (Part::Segment(_, frames), Some(interval)) => {
-                for change in frames.iter().flat_map(|it| &it.changes).filter(|it| it.key.starts_with(prefix))
+                for change in frames
+                    .iter()
+                    .flat_map(|frame| &frame.changes)
+                    .filter(|change| change.key.starts_with(prefix))
                 {
                     match change.kind() {
                         EventKind::Put => interval.puts += 1,
@@ -147,11 +155,11 @@ async fn count(
 
 /// Returns the largest sum of neighbouring intervals that each have more than twice the usual number of deletes.
 fn largest_deletion(intervals: &[Interval]) -> Option<Interval> {
-    let mut counts: Vec<u64> = intervals.iter().map(|it| it.deletes).collect();
+    let mut counts: Vec<u64> = intervals.iter().map(|interval| interval.deletes).collect();
     counts.sort_unstable();
     // The lower quartile, because a short history can consist mostly of the mistake.
     let usual = if counts.len() < 4 { 0 } else { counts[counts.len() / 4] };
-    let runs = intervals.split(|it| it.deletes <= 2 * usual);
+    let runs = intervals.split(|interval| interval.deletes <= 2 * usual);
     runs.filter_map(Interval::sum).max_by_key(|run| run.deletes)
 }
 

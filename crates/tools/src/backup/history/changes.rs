@@ -70,10 +70,10 @@ struct Rows {
 impl Rows {
     fn add(&mut self, what: &'static str, change: Option<&Change>) {
         // A slice would keep the whole segment in memory.
-        let key = change.map(|it| it.key.to_vec());
-        let value = change.filter(|it| it.version > 0).map(|it| it.value.to_vec());
-        let revision = change.map(|it| it.revision).filter(|revision| *revision > 0);
-        self.last = change.map_or(self.last, |it| (it.revision.max(self.last.0), it.version > 0));
+        let key = change.map(|change| change.key.to_vec());
+        let value = change.filter(|change| change.version > 0).map(|change| change.value.to_vec());
+        let revision = change.map(|change| change.revision).filter(|revision| *revision > 0);
+        self.last = change.map_or(self.last, |change| (change.revision.max(self.last.0), change.version > 0));
         let row = Row { from: self.from, to: self.to, what, key, value, revision };
         self.bytes += row.bytes();
         self.rows.push_back(row);
@@ -129,11 +129,11 @@ pub async fn show(
             }
             Some(Part::Segment(_, frames)) => {
                 for Frame { changes, page, .. } in &frames {
-                    for change in changes.iter().filter(|it| selection.has(&it.key)) {
+                    for change in changes.iter().filter(|change| selection.has(&change.key)) {
                         rows.add(name_of(change.kind()), Some(change));
                         is_missing = false;
                     }
-                    if let Some(record) = page.iter().find(|it| Some(&it.key[..]) == key) {
+                    if let Some(record) = page.iter().find(|change| Some(&change.key[..]) == key) {
                         if record.mod_revision > rows.last.0 {
                             rows.add("found", Some(record));
                         }

@@ -51,6 +51,8 @@ struct Job<'a> {
     target: &'a Target,
     args: &'a Restore,
     prefix: &'a [u8],
+    /// The cut at which the window begins.
+    start: Cut,
     window: &'a [Step<'a>],
     /// The steps of the window, and all later ones.
     steps: &'a [Step<'a>],
@@ -58,14 +60,30 @@ struct Job<'a> {
 
 pub async fn undo(
     mut catalog: Catalog,
+    wanted: Window,
+    args: &Restore,
+    cluster: &IdentifyResponse,
+    client: &Client,
+    printer: &mut Printer,
+) -> Outcome {
+    let is_current = wait_for_point(&mut catalog, wanted.to, printer).await?;
+    let job = async |catalog: &Catalog, printer: &mut Printer| {
+        run(catalog, is_current, wanted, args, cluster, client, printer).await
+    };
+    Box::pin(chain::around_damaged_points(catalog, printer, job)).await
+}
+
+/// `is_current` says whether the catalog has a point that is newer than the command.
+async fn run(
+    catalog: &Catalog,
+    is_current: bool,
     wanted @ Window { from, to }: Window,
     args: &Restore,
     cluster: &IdentifyResponse,
     client: &Client,
     printer: &mut Printer,
 ) -> Outcome {
-    let is_current = wait_for_point(&mut catalog, to, printer).await?;
-    let chain = Chain::of(&catalog)?;
+    let chain = Chain::of(catalog)?;
     let (oldest, newest, window) = (chain.first, chain.last, chain.within(from, to));
     let (Some(first), Some(last)) = (window.first(), window.last()) else {
         let (oldest, newest) = (text::exact_time(oldest.at), text::exact_time(newest.at));
@@ -75,7 +93,9 @@ pub async fn undo(
     };
     check_cluster(window, cluster)?;
     let prefix = args.prefix.as_deref().unwrap_or_default().as_bytes();
-    let job = Job { target: &catalog.target, args, prefix, window, steps: chain.within(from, u64::MAX) };
+    let start = verify::point(&catalog.target, &first.from.name).await?.cut;
+    let job =
+        Job { target: &catalog.target, args, prefix, start, window, steps: chain.within(from, u64::MAX) };
     let span = format!("{}..{}", text::exact_time(first.from.at), text::exact_time(last.to.at));
 
     let mut counts = Counts::default();
@@ -109,7 +129,6 @@ pub async fn undo(
     }
     ask(&counts, &span, args, printer)?;
 
-    let start = verify::point(job.target, &first.from.name).await?.cut;
     let mut writer = Writer::new(client.clone(), args.dry_run);
     let mut expired = 0;
     let all = async {
@@ -118,13 +137,15 @@ pub async fn undo(
                 Some(plan) => plan,
                 None => job.plan(share, &mut gaps, printer).await?,
             };
-            is_whole &= job.carry_out(plan, &start, &mut writer, &mut expired, printer).await?;
+            is_whole &= job.carry_out(plan, &mut writer, &mut expired, printer).await?;
         }
         Result::Ok(())
     };
     let result = all.await;
     result.inspect_err(|_| {
-        printer.message("Not all changes were taken back. It is safe to run the command again.")
+        printer.message(&format!(
+            "Not all changes were taken back. To do the rest, run the command again with --undo {span}"
+        ))
     })?;
     if args.dry_run {
         printer.message(
@@ -208,15 +229,23 @@ fn warn_of_gaps(gaps: &[Gap], found: Window, wanted: Window, printer: &mut Print
 }
 
 fn ask(counts: &Counts, span: &str, args: &Restore, printer: &mut Printer) -> Result<()> {
-    let Counts { deleted, overwritten, created, changed_later } = counts;
+    let Counts { deleted, overwritten, created, outlived, expired, changed_later } = counts;
     printer.message(&format!("Widened to the points of the backup, the window is {span}."));
     printer.message(&format!("  Deleted keys to put back:      {deleted}"));
     if args.only.is_none() {
         printer.message(&format!("  Overwritten keys to reset:     {overwritten}"));
         printer.message(&format!("  Created keys to remove:        {created}"));
     }
+    if *outlived > 0 {
+        printer.message(&format!(
+            "  Outlived keys to remove:       {outlived} (their old deadline has passed; see --keep-ttl)"
+        ));
+    }
+    if *expired > 0 {
+        printer.message(&format!("  Keys that would have expired:  {expired} (they stay absent)"));
+    }
     printer.message(&format!("  Keys that have changed since:  {changed_later} (they stay as they are)"));
-    match deleted + overwritten + created {
+    match deleted + overwritten + created + outlived {
         count @ 1.. if !args.yes && !args.dry_run => {
             confirm(printer, &format!("this changes up to {count} keys"))
         }
@@ -225,12 +254,27 @@ fn ask(counts: &Counts, span: &str, args: &Restore, printer: &mut Printer) -> Re
 }
 
 impl Job<'_> {
+    /// Returns the Unix time from which times to live count.
+    fn now(&self) -> u64 {
+        if self.args.keep_ttl { self.began() } else { text::unix_ms().max(self.began()) }
+    }
+
+    fn began(&self) -> u64 {
+        self.window.first().map_or(0, |step| step.from.latest)
+    }
+
+    /// Converts the deadline of a record to Unix time, where 0 means never. Returns `None` if it has passed.
+    fn deadline(&self, key: &[u8], expiry_ms: u64, now: u64) -> Option<u64> {
+        unix_expiry(&self.start, self.began(), key, expiry_ms, now)
+    }
+
     /// Also replaces `gaps` with those that it has met.
     async fn plan(&self, share: Share, gaps: &mut Vec<Gap>, printer: &Printer) -> Result<Plan> {
         let mut plan = Plan::new(share, KEYS_MAX, self.args.only.is_some());
         let bar = bar(printer, chain::segment_count(self.steps), "reading the changes");
         let mut parts = Box::pin(chain::read(self.target, self.steps));
         let mut begun = 0;
+        let now = self.now();
         gaps.clear();
         while let Some(part) = parts.try_next().await? {
             match part {
@@ -247,7 +291,14 @@ impl Job<'_> {
                 Part::Segment(_, frames) => {
                     let changes = frames.iter().flat_map(|frame| &frame.changes);
                     for change in changes.filter(|change| change.key.starts_with(self.prefix)) {
-                        if begun <= self.window.len() { plan.add(change) } else { plan.add_later(change) }
+                        if begun <= self.window.len() {
+                            plan.add(
+                                change,
+                                self.deadline(&change.key, change.replaced_expiry_ms, now).is_none(),
+                            );
+                        } else {
+                            plan.add_later(change);
+                        }
                     }
                     bar.inc(1);
                 }
@@ -260,18 +311,16 @@ impl Job<'_> {
     }
 
     /// Reads the backups of the window, newest segment first, until the plan has all its records. Returns false if some
-    /// are in damaged files. `start` is the cut at which the window begins.
+    /// are in damaged files.
     async fn carry_out(
         &self,
         mut plan: Plan,
-        start: &Cut,
         writer: &mut Writer,
         expired: &mut u64,
         printer: &mut Printer,
     ) -> Result<bool> {
-        let began = self.window.first().map_or(0, |step| step.from.latest);
         let ends: BTreeMap<_, _> =
-            self.window.iter().map(|it| (&it.to.name.backup, it.to.name.segments)).collect();
+            self.window.iter().map(|step| (&step.to.name.backup, step.to.name.segments)).collect();
         let bar = bar(printer, ends.values().sum(), "undoing");
         let of_backup = |(backup, end)| verify::segments(self.target, backup, (0..end).rev());
         let mut segments = futures_util::stream::iter(ends.into_iter().rev()).flat_map(of_backup);
@@ -286,11 +335,12 @@ impl Job<'_> {
                 }
                 segment => segment?.frames,
             };
-            let now = if self.args.keep_ttl { 0 } else { text::unix_ms() }.max(began);
-            for found in frames.iter().flat_map(Frame::all).filter(|it| it.key.starts_with(self.prefix)) {
+            let now = self.now();
+            for found in frames.iter().flat_map(Frame::all).filter(|found| found.key.starts_with(self.prefix))
+            {
                 let Some(Undo { key, old, condition }) = plan.take(found) else { continue };
                 let put = old.and_then(|old| {
-                    let expiry = unix_expiry(start, began, key, old.expiry_ms, now)?;
+                    let expiry = self.deadline(key, old.expiry_ms, now)?;
                     // A slice would keep the whole segment in memory.
                     Some(Action::Put {
                         value: old.value.to_vec().into(),

@@ -21,16 +21,20 @@ pub struct Share {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Last {
     Absent,
-    Written(Etag),
+    Written,
     /// The key has a change that the undo must keep.
     Later,
 }
 
+/// There can be millions, so the ETag is not part of `last`, where it would need padding.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     /// The hash of the record to put back, or 0 to remove the key.
     wanted: u64,
+    /// Whether the deadline of that record has passed.
+    has_expired: bool,
     last: Last,
+    etag: u64,
 }
 
 /// What to do to a key.
@@ -48,6 +52,10 @@ pub struct Counts {
     pub deleted: u64,
     pub overwritten: u64,
     pub created: u64,
+    /// The keys that exist only because the window has given them a later deadline, or none.
+    pub outlived: u64,
+    /// The keys that were deleted, and would have expired by now.
+    pub expired: u64,
     pub changed_later: u64,
 }
 
@@ -71,23 +79,25 @@ impl Plan {
         Plan { share, rest: Vec::new(), keys_max, only_deletes, keys: HashMap::new() }
     }
 
-    /// Adds the next change of the window.
-    pub fn add(&mut self, change: &Change) {
+    /// Adds the next change of the window. `has_expired` says whether the deadline of the record that it replaced has passed.
+    pub fn add(&mut self, change: &Change, has_expired: bool) {
         let id = id(&change.key);
         if id[0] & self.share.mask != self.share.bits {
             return;
         }
-        let last =
-            if change.version == 0 { Last::Absent } else { Last::Written(Etag::from_bits(change.etag)) };
+        let last = if change.version == 0 { Last::Absent } else { Last::Written };
+        // An expiry only removes a record that was gone already.
+        let wanted = if change.kind() == EventKind::Expire { 0 } else { change.replaced_hash };
+        let first = Entry { wanted, has_expired: has_expired && wanted != 0, last, etag: change.etag };
         match (self.only_deletes, change.kind()) {
             (true, EventKind::Delete) => {
-                self.keys.insert(id, Entry { wanted: change.replaced_hash, last });
+                self.keys.insert(id, first);
             }
             (true, _) => self.add_later(change),
-            (false, kind) => {
-                // An expiry only removes a record that was gone already.
-                let wanted = if kind == EventKind::Expire { 0 } else { change.replaced_hash };
-                self.keys.entry(id).or_insert(Entry { wanted, last }).last = last;
+            (false, _) => {
+                let entry = self.keys.entry(id).or_insert(first);
+                entry.last = last;
+                entry.etag = change.etag;
             }
         }
         if self.keys.len() > self.keys_max {
@@ -123,8 +133,10 @@ impl Plan {
             *match (entry.wanted, entry.last) {
                 (_, Last::Later) => &mut counts.changed_later,
                 (0, _) => &mut counts.created,
+                (_, Last::Absent) if entry.has_expired => &mut counts.expired,
                 (_, Last::Absent) => &mut counts.deleted,
-                (_, Last::Written(_)) => &mut counts.overwritten,
+                (_, Last::Written) if entry.has_expired => &mut counts.outlived,
+                (_, Last::Written) => &mut counts.overwritten,
             } += 1;
         }
     }
@@ -137,12 +149,12 @@ impl Plan {
     /// Returns what to do if the plan has waited for this change or record. They may come in any order.
     pub fn take<'a>(&mut self, found: &'a Change) -> Option<Undo<'a>> {
         let id = id(&found.key);
-        let Entry { wanted, last } =
-            *self.keys.get(&id).filter(|it| it.wanted == 0 || it.wanted == hash_after(found))?;
+        let Entry { wanted, last, etag, .. } =
+            *self.keys.get(&id).filter(|entry| entry.wanted == 0 || entry.wanted == hash_after(found))?;
         self.keys.remove(&id);
         let condition = match last {
             Last::Absent => Some(Precondition::Absent),
-            Last::Written(etag) => Some(Precondition::Etag(etag)),
+            Last::Written => Some(Precondition::Etag(Etag::from_bits(etag))),
             Last::Later => None,
         };
         Some(Undo { key: &found.key, old: (wanted != 0).then_some(found), condition })
@@ -183,6 +195,16 @@ mod tests {
         (log, state)
     }
 
+    #[test]
+    fn a_key_whose_old_deadline_has_passed_is_announced_as_a_removal() {
+        let (log, _) = run(&[(0, true), (1, true), (0, true), (1, false), (2, true)]);
+        let mut plan = Plan::new(Share::default(), 9, false);
+        log[2..].iter().for_each(|(change, _)| plan.add(change, true));
+        let mut counts = Counts::default();
+        plan.count(&mut counts);
+        assert_eq!(counts, Counts { outlived: 1, expired: 1, created: 1, ..Counts::default() });
+    }
+
     proptest! {
         #[test]
         fn an_undo_takes_back_its_window_and_keeps_all_later_changes(
@@ -210,12 +232,12 @@ mod tests {
             let mut shares = vec![Share::default()];
             while let Some(share) = shares.pop() {
                 let mut plan = Plan::new(share, keys_max, only_deletes);
-                log[from..to].iter().for_each(|(change, _)| plan.add(change));
+                log[from..to].iter().for_each(|(change, _)| plan.add(change, false));
                 plan.end_window();
                 log[to..].iter().for_each(|(change, _)| plan.add_later(change));
                 for (change, _) in log[..to].iter().rev() {
                     let Some(Undo { key, old, condition: Some(condition) }) = plan.take(change) else { continue };
-                    let present = state.remove(&key[0]).map(|it| Precondition::Etag(Etag::from_bits(it.etag)));
+                    let present = state.remove(&key[0]).map(|record| Precondition::Etag(Etag::from_bits(record.etag)));
                     prop_assert_eq!(present.unwrap_or(Precondition::Absent), condition);
                     state.extend(old.map(|old| (key[0], old.clone())));
                 }

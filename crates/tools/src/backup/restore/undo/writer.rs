@@ -110,11 +110,11 @@ async fn settle(client: Client, batch: Vec<Write>, is_dry_run: bool) -> Result<(
         for (write, found) in writes.iter().zip(client.batch_get(&keys).await?) {
             let found = found?;
             let old = if let Action::Put { value, .. } = &write.action { Some(value) } else { None };
-            let holds = found.as_ref().map_or(Precondition::Absent, |it| Precondition::Etag(it.etag))
+            let holds = found.as_ref().map_or(Precondition::Absent, |record| Precondition::Etag(record.etag))
                 == write.precondition;
             if is_dry_run && holds && (old.is_some() || found.is_some()) {
                 tally.count_done(write);
-            } else if found.as_ref().map(|it| &it.value) == old {
+            } else if found.as_ref().map(|record| &record.value) == old {
                 tally.already += 1;
             } else {
                 skipped.push(write.key.clone());

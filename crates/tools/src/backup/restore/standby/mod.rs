@@ -4,8 +4,11 @@
 //! The cluster holds all state. Each import position names its step, and a process claims a step in the first partition before
 //! it writes to any other. So a follower can be killed at any time, and it can run beside another one, or beside a promotion.
 
+mod stage;
+
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, future};
 use rushkv_client::Client;
 use rushkv_client::error::Reason;
@@ -27,17 +30,20 @@ use crate::terminal::fault::EXIT_SALVAGED;
 use crate::terminal::signals::Listener;
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Fault, Outcome, Printer, text};
+use stage::Stage;
 
 /// The least time between two listings of the target, and the pause after a failure.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// What a round has found.
-enum Stage {
+const WAS_REMOVED: &str = "the backup that the standby has followed was removed";
+
+/// What a round has done.
+enum Progress {
     /// It has imported something, and there may be more.
     Advanced,
-    /// All partitions are at this point.
-    At(PointName),
+    /// The target has nothing to import after this point.
+    CaughtUp(PointName),
     /// A promotion has stopped the standby at this point.
     Sealed(PointName),
     Promoted,
@@ -68,7 +74,7 @@ pub async fn promote(catalog: Catalog, args: &Restore, client: &Client, printer:
     loop {
         match Box::pin(standby.try_to_promote(&mut exit, printer)).await {
             // The follower has imported the same step.
-            Err(fault) if is_conflict(&fault) && started.elapsed() < PATIENCE => {
+            Err(fault) if started.elapsed() < PATIENCE && standby.is_conflict(&fault).await => {
                 sleep(POLL_INTERVAL / 10).await
             }
             result => return result.map(|()| exit),
@@ -76,32 +82,33 @@ pub async fn promote(catalog: Catalog, args: &Restore, client: &Client, printer:
     }
 }
 
-/// Returns whether the node has refused a call because another process was first.
-fn is_conflict(fault: &Fault) -> bool {
-    matches!(fault, Fault::Call(error) if error.reason == Reason::ClusterRefused && error.message.contains("another restore"))
-}
-
 impl Standby<'_> {
     async fn follow(&mut self, printer: &mut Printer) -> Result<()> {
-        let (mut has_started, mut said) = (false, String::new());
+        let mut has_started = false;
+        let mut said = String::new();
         loop {
             let (news, pause) = match self.round(printer).await {
-                Ok(Stage::Promoted) => {
+                Ok(Progress::Promoted) => {
                     printer.message("The cluster has been promoted, so there is nothing to follow.");
                     return Ok(());
                 }
-                Ok(Stage::Advanced) => continue,
-                Ok(Stage::Sealed(_)) => {
+                Ok(Progress::Advanced) => continue,
+                Ok(Progress::Sealed(_)) => {
                     ("A promotion has begun. If it was interrupted, run it again.".into(), POLL_INTERVAL)
                 }
-                Ok(Stage::At(point)) => {
+                Ok(Progress::CaughtUp(point)) => {
                     let due = (point.at_unix_ms + point.interval_ms).saturating_sub(text::unix_ms());
                     let pause = Duration::from_millis(due.min(point.interval_ms)).max(POLL_INTERVAL);
                     (format!("Following the backup {}.", point.backup), pause)
                 }
-                Err(fault) if is_conflict(&fault) => (said.clone(), POLL_INTERVAL),
+                Err(fault) if self.is_conflict(&fault).await => {
+                    sleep(POLL_INTERVAL).await;
+                    continue;
+                }
                 // At the start, the operator is there to fix a wrong URL or an unsuitable cluster.
-                Err(fault) if !has_started && !matches!(&fault, Fault::Call(it) if is_transient(it)) => {
+                Err(fault)
+                    if !has_started && !matches!(&fault, Fault::Call(error) if is_transient(error)) =>
+                {
                     return Err(fault);
                 }
                 Err(fault) => (format!("warning: {fault}; trying again"), RETRY_PAUSE),
@@ -119,45 +126,61 @@ impl Standby<'_> {
         // A first site that still runs would otherwise keep the promotion busy.
         let goal = self.catalog.newest()?.clone();
         let point = loop {
-            let stage = match self.inspect().await? {
-                Some(Stage::At(point)) if point.order() >= goal.order() => Stage::At(point),
-                Some(stage @ (Stage::Promoted | Stage::Sealed(_))) => stage,
-                _ if self.found.restore.is_none() => {
+            let stage = self.inspect().await?;
+            let reached = match &stage {
+                Stage::Empty => {
                     return Err(refused(
                         "the cluster is no standby; to restore it, leave out --promote".into(),
                     ));
                 }
-                stage => match (self.advance(stage.as_ref(), printer).await, stage) {
-                    (Err(Fault::Damage(damage)), Some(stage)) if self.args.salvage => {
-                        printer.message(&format!("warning: the later points are left out: {damage}"));
-                        *exit = EXIT_SALVAGED;
-                        stage
-                    }
-                    (Err(Fault::Damage(damage)), Some(_)) => {
-                        return Err(Fault::Damage(format!(
-                            "{damage}; to promote at the point that the standby has, add --salvage"
-                        )));
-                    }
-                    (advanced, _) => advanced?,
-                },
+                Stage::At(mark) => Some(self.name(&mark.to)?),
+                _ => None,
             };
-            match stage {
-                Stage::Advanced => {}
-                Stage::Promoted => {
+            if let Some(point) = reached.as_ref().filter(|point| point.order() >= goal.order()) {
+                break point.clone();
+            }
+            match (self.advance(stage, printer).await, reached) {
+                (Ok(Progress::Advanced), _) => {}
+                (Ok(Progress::CaughtUp(point) | Progress::Sealed(point)), _) => break point,
+                (Ok(Progress::Promoted), _) => {
                     printer.message("The cluster has been promoted already.");
                     return Ok(());
                 }
-                Stage::At(point) | Stage::Sealed(point) => break point,
+                (Err(Fault::Damage(damage)), Some(point)) if self.args.salvage => {
+                    printer.message(&format!("warning: the later points are left out: {damage}"));
+                    *exit = EXIT_SALVAGED;
+                    break point;
+                }
+                (Err(Fault::Damage(damage)), Some(_)) => {
+                    return Err(Fault::Damage(format!(
+                        "{damage}; to promote at the point that the standby has, add --salvage"
+                    )));
+                }
+                (Err(fault), _) => return Err(fault),
             }
         };
         self.open(&point, printer).await
     }
 
-    async fn round(&mut self, printer: &mut Printer) -> Result<Stage> {
-        match self.inspect().await? {
-            Some(stage @ (Stage::Promoted | Stage::Sealed(_))) => Ok(stage),
-            stage => self.advance(stage.as_ref(), printer).await,
+    async fn round(&mut self, printer: &mut Printer) -> Result<Progress> {
+        let stage = self.inspect().await?;
+        self.advance(stage, printer).await
+    }
+
+    /// Returns whether a refusal may be due to another process, because the cluster has changed since the start of the round.
+    /// A refusal for any other reason returns in the next round, and then stands.
+    async fn is_conflict(&mut self, fault: &Fault) -> bool {
+        if !matches!(fault, Fault::Call(error) if error.reason == Reason::ClusterRefused) {
+            return false;
         }
+        let positions = |found: &v1::BeginRestoreResponse| -> Vec<Bytes> {
+            let partitions = found.cluster.iter().flat_map(|cut| &cut.partitions);
+            partitions.map(|state| state.import_position.clone()).collect()
+        };
+        // A cluster that was promoted meanwhile refuses the check.
+        let now = patiently(|| self.client.begin_restore(whole::check())).await.unwrap_or_default();
+        let before = std::mem::replace(&mut self.found, now);
+        before.restore != self.found.restore || positions(&before) != positions(&self.found)
     }
 
     fn cluster(&self) -> Cut {
@@ -179,34 +202,25 @@ impl Standby<'_> {
         self.catalog.timeline.0.iter().rfind(|point| point.name == *name)
     }
 
-    /// Reads the cluster and then the target, which therefore has all points that the cluster names. Returns `None` in the
-    /// middle of a step.
-    async fn inspect(&mut self) -> Result<Option<Stage>> {
+    /// Reads the cluster and then the target, which therefore has all points that the cluster names.
+    async fn inspect(&mut self) -> Result<Stage> {
         let found = patiently(|| self.client.begin_restore(whole::check())).await;
         let ancestors = patiently(|| self.client.identify()).await?.ancestors;
         let is_closed = found.as_ref().is_ok_and(|found| found.restore.is_some());
         if !is_closed && self.catalog.clusters().iter().any(|id| ancestors.contains(id)) {
-            return Ok(Some(Stage::Promoted));
+            return Ok(Stage::Promoted);
         }
         self.found = found?;
         self.catalog.refresh().await?;
-        let Some(restore) = self.found.restore.as_ref().filter(|_| !self.replaces) else { return Ok(None) };
-        if matches!(restore.expired_before_unix_ms, STANDBY_FOLLOWS | STANDBY_IS_PROMOTED) {
-            self.check_target(&self.name(&restore.point)?)?;
-        }
-        match (restore.expired_before_unix_ms, self.mark()) {
-            (STANDBY_IS_PROMOTED, _) => Ok(Some(Stage::Sealed(self.name(&restore.point)?))),
-            (STANDBY_FOLLOWS, Some(mark)) if mark.from == mark.to => {
-                Ok(Some(Stage::Sealed(self.name(&mark.to)?)))
-            }
-            (STANDBY_FOLLOWS, Some(mark)) if mark.is_done(&self.cluster()) => {
-                Ok(Some(Stage::At(self.name(&mark.to)?)))
-            }
-            (STANDBY_FOLLOWS, _) => Ok(None),
-            _ => Err(refused(
-                "a restore is in progress; finish it, or discard it with --follow --replace".into(),
-            )),
-        }
+        let Some(restore) = self.found.restore.as_ref().filter(|_| !self.replaces) else {
+            return Ok(Stage::Empty);
+        };
+        let is_done = self.mark().is_some_and(|mark| mark.is_done(&self.cluster()));
+        let stage = Stage::of(restore, self.mark(), is_done).ok_or_else(|| {
+            refused("a restore is in progress; finish it, or discard it with --follow --replace".into())
+        })?;
+        self.check_target(&self.name(&restore.point)?)?;
+        Ok(stage)
     }
 
     /// The points of two targets can't be compared, and a wrong URL must not replace the keys or supply the users.
@@ -222,69 +236,78 @@ impl Standby<'_> {
         )))
     }
 
-    /// Imports the next step, finishes the present one, or else loads a whole backup.
-    async fn advance(&mut self, stage: Option<&Stage>, printer: &mut Printer) -> Result<Stage> {
-        let newest = self.catalog.newest()?;
-        let running = self.found.restore.as_ref().filter(|_| !self.replaces);
-        let Some(mark) = self.mark().filter(|mark| running.is_some() && (mark.step > 0 || stage.is_some()))
-        else {
-            let resumed = match running {
-                Some(restore) => self.find(&self.name(&restore.point)?).map(|point| (point, restore)),
-                None => None,
-            };
-            match resumed {
-                Some((point, restore)) => match self.load(point, Some(restore), printer).await {
-                    Err(Fault::Damage(_)) if newest.name.backup != point.name.backup => {
-                        self.load(newest, None, printer).await?
+    async fn advance(&mut self, stage: Stage, printer: &mut Printer) -> Result<Progress> {
+        let (timeline, newest) = (&self.catalog.timeline, self.catalog.newest()?);
+        match stage {
+            Stage::Promoted => return Ok(Progress::Promoted),
+            Stage::Sealed(point) => return Ok(Progress::Sealed(self.name(&point)?)),
+            Stage::Empty => self.load(newest, None, printer).await?,
+            Stage::Loading(restore) => self.resume_load(&restore, printer).await?,
+            Stage::Importing(mark) => {
+                let reached = self.name(&mark.to)?;
+                match self.find(&self.name(&mark.from)?).zip(self.find(&reached)) {
+                    Some((from, to)) => {
+                        self.import_or_reload(mark.step, Step::between(timeline, from, to), printer).await?
                     }
-                    loaded => loaded?,
-                },
-                None => self.load(newest, None, printer).await?,
-            }
-            self.replaces = false;
-            return Ok(Stage::Advanced);
-        };
-        let reached = self.name(&mark.to)?;
-        let timeline = &self.catalog.timeline;
-        let (number, step) = match stage {
-            Some(_) if reached.order() >= newest.order() => return Ok(Stage::At(reached)),
-            Some(_) => {
-                let step_from = |from| {
-                    let steps = chain::steps(&self.catalog, from);
-                    let mut by_backup = steps.chunk_by(|one, next| one.to.name.backup == next.to.name.backup);
-                    // A promotion can't wait for a point that may close a gap.
-                    let to = by_backup
-                        .next()
-                        .and_then(<[_]>::last)
-                        .map(|step| step.to)
-                        .or(self.args.promote.then_some(newest));
-                    to.map(|to| Step::between(timeline, from, to))
-                };
-                match self.find(&reached).map(step_from) {
-                    Some(None) => return Ok(Stage::At(reached)),
-                    step => (mark.step + 1, step.flatten()),
+                    None if reached.order() >= newest.order() => {
+                        return Err(Fault::Damage(format!(
+                            "{} has lost the point that the standby is importing; to start again, use --follow --replace",
+                            self.catalog.target
+                        )));
+                    }
+                    None => self.reload(WAS_REMOVED, printer).await?,
                 }
             }
-            None => {
-                let ends = self.find(&self.name(&mark.from)?).zip(self.find(&reached));
-                (mark.step, ends.map(|(from, to)| Step::between(timeline, from, to)))
+            Stage::At(mark) => {
+                let reached = self.name(&mark.to)?;
+                if reached.order() >= newest.order() {
+                    return Ok(Progress::CaughtUp(reached));
+                }
+                match self.find(&reached).map(|from| self.step_after(from, newest)) {
+                    Some(Some(step)) => self.import_or_reload(mark.step + 1, step, printer).await?,
+                    Some(None) => return Ok(Progress::CaughtUp(reached)),
+                    None => self.reload(WAS_REMOVED, printer).await?,
+                }
             }
+        }
+        self.replaces = false;
+        Ok(Progress::Advanced)
+    }
+
+    /// Returns the longest step from a point into one backup, or `None` while a later point may still close a gap.
+    fn step_after<'a>(&'a self, from: &'a Dated, newest: &'a Dated) -> Option<Step<'a>> {
+        let steps = chain::steps(&self.catalog, from);
+        let mut by_backup = steps.chunk_by(|one, next| one.to.name.backup == next.to.name.backup);
+        let end = by_backup.next().and_then(<[_]>::last).map(|step| step.to);
+        // A promotion can't wait for that point.
+        let to = end.or(self.args.promote.then_some(newest))?;
+        Some(Step::between(&self.catalog.timeline, from, to))
+    }
+
+    async fn import_or_reload(&self, number: u32, step: Step<'_>, printer: &mut Printer) -> Result<()> {
+        let has_later_backup = self.catalog.newest()?.name.backup != step.to.name.backup;
+        match self.import(number, step, printer).await {
+            Ok(true) => Ok(()),
+            Ok(false) => self.reload("the backups have a gap", printer).await,
+            Err(Fault::Damage(damage)) if has_later_backup => self.reload(&damage, printer).await,
+            Err(fault) => Err(fault),
+        }
+    }
+
+    async fn resume_load(&self, restore: &v1::Restore, printer: &mut Printer) -> Result<()> {
+        let Some(point) = self.find(&self.name(&restore.point)?) else {
+            return self.reload(WAS_REMOVED, printer).await;
         };
-        let why = match step {
-            Some(step) => match self.import(number, step, printer).await {
-                Ok(true) => return Ok(Stage::Advanced),
-                Ok(false) => "the backups have a gap".into(),
-                Err(Fault::Damage(damage)) if newest.name.backup != step.to.name.backup => damage,
-                Err(fault) => return Err(fault),
-            },
-            None if reached.order() >= newest.order() => {
-                let missing = "has lost the point that the standby is importing; to start again, use --follow --replace";
-                return Err(Fault::Damage(format!("{} {missing}", self.catalog.target)));
-            }
-            None => "the backup that the standby has followed was removed".into(),
-        };
+        let has_later_backup = self.catalog.newest()?.name.backup != point.name.backup;
+        match self.load(point, Some(restore), printer).await {
+            Err(Fault::Damage(damage)) if has_later_backup => self.reload(&damage, printer).await,
+            loaded => loaded,
+        }
+    }
+
+    async fn reload(&self, why: &str, printer: &mut Printer) -> Result<()> {
         printer.message(&format!("warning: {why}; loading the newest backup"));
-        self.load(newest, None, printer).await.map(|()| Stage::Advanced)
+        self.load(self.catalog.newest()?, None, printer).await
     }
 
     /// Replaces all records with those of a point, or resumes that.
@@ -363,19 +386,23 @@ impl Standby<'_> {
         whole::check_cluster(&newest, &before, self.args.keep_users)?;
         whole::warn(&newest, &newest, &before, printer);
         let file = point.file(&self.catalog.target.key);
-        let restore =
-            match self.found.restore.clone().filter(|it| it.expired_before_unix_ms == STANDBY_IS_PROMOTED) {
-                Some(resumed) => resumed,
-                None => {
-                    let seal = |mark: Mark| Mark {
-                        step: mark.step + u32::from(mark.from != mark.to),
-                        from: file.clone(),
-                        to: file.clone(),
-                    };
-                    Importer::new(client, &before, self.mark().map(seal).unwrap_or_default()).claim().await?;
-                    self.next_restore(file, point.at_unix_ms, STANDBY_IS_PROMOTED)?
-                }
-            };
+        let restore = match self
+            .found
+            .restore
+            .clone()
+            .filter(|running| running.expired_before_unix_ms == STANDBY_IS_PROMOTED)
+        {
+            Some(resumed) => resumed,
+            None => {
+                let seal = |mark: Mark| Mark {
+                    step: mark.step + u32::from(mark.from != mark.to),
+                    from: file.clone(),
+                    to: file.clone(),
+                };
+                Importer::new(client, &before, self.mark().map(seal).unwrap_or_default()).claim().await?;
+                self.next_restore(file, point.at_unix_ms, STANDBY_IS_PROMOTED)?
+            }
+        };
         let closed = whole::describe(&whole::begin(&restore, [&newest], 0), client).await?;
         let now = if self.args.keep_ttl { 0 } else { closed.at_unix_ms };
         Importer::new(client, &closed, Mark::default()).end(now).await?;
