@@ -4,7 +4,8 @@
 
 Parts, by default all:
 
-    rates     puts and gets of 64 threads on 100,000 keys of 1,000 bytes, a list in pages of 500, and the deletion of all keys
+    rates     puts and gets of 64 threads on 100,000 keys of 1,000 bytes, ranges with limit 1 over half of them, a list in pages
+              of 500, and the deletion of all keys
     three     the share of each of three gateways that all write
     memory    20 namespaces with a gateway each, beside 20 clusters of etcd; each has 1,000 keys
     disk      the size of a node's directory during MINUTES (20) of puts, while compaction keeps 30 seconds
@@ -66,8 +67,12 @@ def rates(program, stack):
         return [name, *medians, spread([one / other for one, other in rounds], ".2f")]
 
     take_turns("fill")
-    rows = [row(name, [take_turns(name) for _ in range(1 + ROUNDS)][1:]) for name in ("put", "get", "list")]
-    table(["keys per second", "gateway", "etcd", "ratio"], [*rows, row("delete", [take_turns("delete")])])
+    rows = [row(name, [take_turns(name) for _ in range(1 + ROUNDS)][1:]) for name in ("put", "get", "first", "list")]
+    deletions = []
+    for _ in range(ROUNDS):
+        deletions.append(take_turns("delete"))
+        take_turns("fill")
+    table(["keys per second", "gateway", "etcd", "ratio"], [*rows, row("delete", deletions)])
 
 
 def three(program, stack):

@@ -10,8 +10,8 @@ import (
 // state. The client then moves to the new cluster automatically; to notice that, use [WithClusterID].
 func (c *Client) ClusterID(ctx context.Context) (string, error) {
 	return observe(ctx, c, Call{Operation: "cluster_id"}, func(c *Client) (string, error) {
-		id, failure := c.pool.ClusterID(ctx)
-		return id, publicError(failure)
+		identity, failure := c.pool.Identify(ctx)
+		return identity.GetClusterId(), publicError(failure)
 	})
 }
 

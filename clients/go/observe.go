@@ -5,7 +5,7 @@ import "context"
 // Call is the argument of [Config.OnCall].
 type Call struct {
 	// Operation is get, get_many, put, delete, touch, persist, add, batch, scan, count, delete_range, txn, transact, snapshot,
-	// watch, live_map, lock, register or cluster_id. A scan makes one call for each wait for records. CountByPrefix counts as
+	// watch, live_map, lock, register, cluster_id or identify. A scan makes one call for each wait for records. CountByPrefix counts as
 	// count, and BeginDeletion and the methods of a [Deletion] as delete_range.
 	Operation string
 	// Key is empty if the call has none, or several.

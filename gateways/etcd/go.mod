@@ -13,8 +13,10 @@ require (
 	github.com/rushkv/rushkv/clients/go v0.0.0-00010101000000-000000000000
 	github.com/soheilhy/cmux v0.1.5
 	github.com/spf13/pflag v1.1.0
+	github.com/tidwall/btree v1.8.2
 	go.etcd.io/etcd/api/v3 v3.7.5
 	go.etcd.io/etcd/client/v3 v3.7.5
+	go.etcd.io/etcd/pkg/v3 v3.7.5
 	go.etcd.io/etcd/server/v3 v3.7.5
 	golang.org/x/net v0.65.0
 	golang.org/x/sync v0.25.0

@@ -14,7 +14,7 @@ const (
 )
 
 // layers lists the packages from the lowest to the highest. Those before namespace are pure.
-var layers = []string{"layout", "budget", "config", "mvcc", "watch", "namespace", "server"}
+var layers = []string{"layout", "budget", "config", "mvcc", "watch", "namespace", "login", "server"}
 
 func TestPackagesOnlyImportLowerOnes(t *testing.T) {
 	dirs, err := os.ReadDir("internal")

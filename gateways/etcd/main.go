@@ -17,13 +17,14 @@ import (
 
 	"github.com/rushkv/rushkv/gateways/etcd/internal/config"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
+	"github.com/rushkv/rushkv/gateways/etcd/internal/mvcc"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/namespace"
 )
 
 // version is set by the build.
 var version = "development"
 
-const usage = `Serve etcd's API from a RushKV cluster. This is a preview.
+const usage = `Serve etcd's API from a RushKV cluster.
 
 Usage:
   rushkv-etcd [FLAGS]          Serve one namespace until SIGTERM
@@ -101,7 +102,10 @@ func run(args []string) error {
 
 func adopt(ctx context.Context, settings *config.Config, client *rushkv.Client) error {
 	fmt.Fprintf(os.Stderr, "Checking the records of the namespace %s\n", settings.Namespace)
-	revision, err := namespace.Adopt(ctx, client, settings.Namespace)
+	revision, err := namespace.Adopt(ctx, client, settings.Namespace, settings.AboveRevision)
+	if revision > mvcc.MaxExactRevision {
+		fmt.Fprintln(os.Stderr, "warning:", namespace.InexactRevisions)
+	}
 	if err == nil {
 		fmt.Printf("The namespace %s is complete, and continues at revision %d.\n", settings.Namespace, revision)
 	}

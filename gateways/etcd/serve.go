@@ -7,6 +7,8 @@ import (
 	"hash/fnv"
 	"log/slog"
 	"net"
+	"os"
+	"strconv"
 	"strings"
 	"sync"
 
@@ -16,6 +18,7 @@ import (
 
 	"github.com/rushkv/rushkv/gateways/etcd/internal/budget"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/config"
+	"github.com/rushkv/rushkv/gateways/etcd/internal/login"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/namespace"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/server"
 )
@@ -29,7 +32,7 @@ func serve(ctx context.Context, settings *config.Config, client *rushkv.Client) 
 	if err != nil {
 		return err
 	}
-	member := namespace.Member{Name: settings.Name, URLs: settings.AdvertiseClientURLs}
+	member := namespace.Member{Name: settings.Name, URLs: settings.AdvertiseClientURLs, Network: network()}
 	if len(member.URLs) == 0 {
 		member.URLs = clientURLs
 	}
@@ -46,6 +49,7 @@ func serve(ctx context.Context, settings *config.Config, client *rushkv.Client) 
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
 	defer closeNamespace()
+	logins := login.New(namespaceCtx, client, settings.RushKVURL, settings.Namespace)
 	supervisor := namespace.NewSupervisor(namespaceCtx, client, namespace.Config{
 		Name:       settings.Namespace,
 		QuotaBytes: settings.QuotaBytes,
@@ -53,11 +57,18 @@ func serve(ctx context.Context, settings *config.Config, client *rushkv.Client) 
 		Member:     member,
 		Budget:     memory,
 		OnConflict: metrics.Conflicts.Inc,
+		OnCommit:   metrics.ObserveCommit,
+		Serving:    ctx,
 	})
 	if _, err := supervisor.Current(); errors.Is(err, rushkv.ErrAccessDenied) {
 		return err
 	}
 	tasks.Go(func() { supervisor.Run(namespaceCtx) })
+	if _, err := supervisor.Current(); err == nil {
+		if err := checkLogins(ctx, settings, clients, logins); err != nil {
+			return err
+		}
+	}
 
 	slog.Info("listening for clients", "urls", clientURLs)
 	// Without systemd, there is nobody to notify.
@@ -65,6 +76,8 @@ func serve(ctx context.Context, settings *config.Config, client *rushkv.Client) 
 	return server.Serve(ctx, server.Config{
 		Clients:          clients,
 		Metrics:          metricsListeners,
+		AdvertisedHosts:  hostsOf(settings.AdvertiseClientURLs),
+		Logins:           logins,
 		ClusterID:        idOf(settings.Namespace),
 		MemberID:         member.ID,
 		QuotaBytes:       settings.QuotaBytes,
@@ -80,7 +93,7 @@ func listen(settings *config.Config, urls []string) (listeners []server.Listener
 		if err != nil {
 			return nil, nil, err
 		}
-		listener := server.Listener{IsLoopback: config.IsLoopback(address.Hostname())}
+		listener := server.Listener{IsLoopback: config.IsLoopback(address.Hostname()), NeedsLogin: settings.NeedsLogin(address.Hostname())}
 		if address.Scheme == "https" {
 			if listener.TLS, err = settings.TLS(); err != nil {
 				return nil, nil, invalidError{err}
@@ -99,6 +112,42 @@ func listen(settings *config.Config, urls []string) (listeners []server.Listener
 		bound = append(bound, address.Scheme+"://"+net.JoinHostPort(address.Hostname(), port))
 	}
 	return listeners, bound, nil
+}
+
+// checkLogins refuses settings with which no client could get in.
+func checkLogins(ctx context.Context, settings *config.Config, clients []server.Listener, logins *login.Logins) error {
+	for _, listener := range clients {
+		if !listener.NeedsLogin || listener.TLS != nil && settings.TrustedCAFile != "" {
+			continue
+		}
+		if areEnabled, err := logins.AreEnabled(ctx); err == nil && !areEnabled {
+			const text = "the clients at %s have to log in, but the cluster has no users; secure it, set trusted-ca-file, or set insecure without require-login"
+			return invalidError{fmt.Errorf(text, listener.Addr())}
+		}
+	}
+	return nil
+}
+
+// hostsOf takes URLs that have been checked.
+func hostsOf(urls []string) (hosts []string) {
+	for _, text := range urls {
+		if address, err := config.ParseURL(text); err == nil {
+			hosts = append(hosts, address.Hostname())
+		}
+	}
+	return hosts
+}
+
+// network names the network namespace of this process on this machine, or is empty if Linux does not tell.
+func network() string {
+	boot, bootErr := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	inode, inodeErr := os.Readlink("/proc/self/ns/net")
+	if bootErr != nil || inodeErr != nil {
+		return ""
+	}
+	// Clones of a running virtual machine differ only in their names.
+	host, _ := os.Hostname()
+	return strconv.FormatUint(idOf(string(boot), inode, host), 16)
 }
 
 // idOf is the same at each start, and after a restore.

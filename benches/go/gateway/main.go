@@ -21,7 +21,7 @@ import (
 
 var (
 	addresses = flag.String("addresses", "localhost:2379", "host:port of each server, separated by commas")
-	operation = flag.String("operation", "get", "fill, put, get, list or delete")
+	operation = flag.String("operation", "get", "fill, put, get, first, list or delete")
 	keys      = flag.Int("keys", 100_000, "number of keys, which are all equally likely")
 	threads   = flag.Int("threads", 64, "number of puts or gets in flight")
 	duration  = flag.Duration("duration", 8*time.Second, "length of a sample of puts or gets")
@@ -80,6 +80,10 @@ func main() {
 		result = repeat(func() { must(client.Put(ctx, key(rand.N(*keys)), value())) })
 	case "get":
 		result = repeat(func() { must(client.Get(ctx, key(rand.N(*keys)))) })
+	case "first":
+		// The response has one key, and the count of half of all.
+		half := clientv3.WithRange(key(*keys / 2))
+		result = repeat(func() { must(client.Get(ctx, prefix, half, clientv3.WithLimit(1))) })
 	case "list":
 		result.Operations = list(ctx, client)
 	case "delete":

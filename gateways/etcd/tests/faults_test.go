@@ -66,7 +66,8 @@ func TestASlowWriteIsNotStarved(t *testing.T) {
 func TestAnotherGatewayFinishesADeletion(t *testing.T) {
 	s := start(t)
 	const count = 10_000
-	s.fill(count)
+	// With a lease, the deletion takes many steps.
+	s.fill(count, clientv3.WithLease(rig.Must(s.etcd.Grant(s.ctx, 6000)).ID))
 	before := s.head().Revision
 	// Its outcome is unknown.
 	go s.etcd.Delete(s.ctx, "many/", clientv3.WithPrefix())
@@ -96,10 +97,12 @@ func TestAWatchResumesAfterAStop(t *testing.T) {
 func TestTheWriterDropsALongTransactionWhoseCallerHasLeft(t *testing.T) {
 	s := start(t)
 	s.fill(3000)
-	counts := slices.Repeat([]clientv3.Op{clientv3.OpGet("many/", clientv3.WithPrefix(), clientv3.WithCountOnly())}, 60)
+	old := clientv3.WithRev(s.head().Revision)
+	s.fill(3000)
+	counts := slices.Repeat([]clientv3.Op{clientv3.OpGet("many/", clientv3.WithPrefix(), clientv3.WithCountOnly(), old)}, 60)
 	ops := append(slices.Repeat([]clientv3.Op{clientv3.OpTxn(nil, counts, nil)}, 60), clientv3.OpPut("never", ""))
 
-	// A million records have about 50 MiB.
+	// Each key has to be searched in its history. A million records have more than 50 MiB.
 	before := s.receivedBytes()
 	ctx, cancel := context.WithCancel(s.ctx)
 	go s.etcd.Txn(ctx).Then(ops...).Commit()

@@ -43,17 +43,17 @@ func TestManyLargeValuesAreSearchedAndSwept(t *testing.T) {
 
 func TestARequestBeyondALimitHasNoEffect(t *testing.T) {
 	s := start(t)
-	s.fill(400)
+	s.fill(1100, clientv3.WithLease(rig.Must(s.etcd.Grant(s.ctx, 600)).ID))
 	before := s.head()
 
 	require.ErrorIs(t, errOf(s.etcd.Put(s.ctx, "k", strings.Repeat("v", 1600<<10))), rpctypes.ErrRequestTooLarge)
 	require.ErrorContains(t, errOf(s.etcd.Put(s.ctx, strings.Repeat("k", 2001), "")), "the key is 2001 bytes; the limit is 2000")
 	tooMany := s.etcd.Txn(s.ctx).Then(clientv3.OpPut("k", ""), clientv3.OpDelete("many/", clientv3.WithPrefix()))
 	require.ErrorContains(t, errOf(tooMany.Commit()), "outside of a transaction")
-	require.ErrorContains(t, errOf(s.etcd.Defragment(s.ctx, s.gateway.Address)), "Defragment is not supported")
 	require.ErrorContains(t, errOf(s.etcd.MemberRemove(s.ctx, 1)), "MemberRemove is not supported")
 	require.ErrorContains(t, errOf(s.etcd.AuthEnable(s.ctx)), "AuthEnable is not supported")
-	require.Equal(t, before, s.head())
+	require.Equal(t, before.Revision, s.head().Revision)
+	require.Equal(t, before.Bytes, s.head().Bytes)
 }
 
 func TestAFullNamespaceCanFreeItsSpace(t *testing.T) {

@@ -11,8 +11,8 @@ import (
 // ErrClusterChanged is the cause of the errors of a call that is pinned to another cluster.
 var ErrClusterChanged = errors.New("cluster changed")
 
-// ClusterID returns the id of the client's cluster, once a node has confirmed that it serves this one.
-func (p *Pool) ClusterID(ctx context.Context) (id string, failure *Error) {
+// Identify returns the response of a node that has confirmed that it serves the client's cluster.
+func (p *Pool) Identify(ctx context.Context) (identity *v1.IdentifyResponse, failure *Error) {
 	failure = p.newCall(ctx, p.Deadline(ctx)).read(route{}, func(a attempt) (hint, *Error) {
 		var response v1.IdentifyResponse
 		forwarded, err := a.invoke(ctx, v1.Cluster_Identify_FullMethodName, &v1.IdentifyRequest{}, &response)
@@ -23,10 +23,10 @@ func (p *Pool) ClusterID(ctx context.Context) (id string, failure *Error) {
 			message := a.node.address + ": the node belongs to another cluster"
 			return forwarded, &Error{Reason: WrongCluster, Message: message, isResponse: true}
 		}
-		id = response.ClusterId
+		identity = &response
 		return forwarded, nil
 	})
-	return id, failure
+	return identity, failure
 }
 
 type pinKey struct{}

@@ -24,6 +24,8 @@ func (c *Config) check() error {
 		return fmt.Errorf("quota-backend-bytes is %d; use a positive number", c.QuotaBytes)
 	case c.ProgressInterval < 100*time.Millisecond:
 		return fmt.Errorf("watch-progress-notify-interval is %v; use at least 100ms", c.ProgressInterval)
+	case c.AboveRevision < 0 || c.AboveRevision > 1<<60:
+		return fmt.Errorf("above-revision is %d; use the revision that etcdctl endpoint status has shown", c.AboveRevision)
 	case compactionErr != nil:
 		return compactionErr
 	case c.ClientCertAuth && c.TrustedCAFile == "":
@@ -62,9 +64,8 @@ func (c *Config) checkURLs() error {
 }
 
 func (c *Config) checkClientURL(address *url.URL) error {
-	checksClients := address.Scheme == "https" && c.TrustedCAFile != ""
-	if !checksClients && !c.Insecure && !IsLoopback(address.Hostname()) {
-		return fmt.Errorf("%s lets anyone in the network read and write; use https with cert-file, key-file and trusted-ca-file, or set insecure", address)
+	if address.Scheme != "https" && !c.Insecure && !IsLoopback(address.Hostname()) {
+		return fmt.Errorf("%s has no TLS, but is not on loopback; use https with cert-file and key-file, or set insecure", address)
 	}
 	if ip, err := netip.ParseAddr(address.Hostname()); err == nil && ip.IsUnspecified() && len(c.AdvertiseClientURLs) == 0 {
 		return fmt.Errorf("clients can't connect to %s; set advertise-client-urls to an address of this machine", address)
@@ -87,6 +88,26 @@ func IsLoopback(host string) bool {
 	ip, err := netip.ParseAddr(strings.Trim(host, "[]"))
 	return strings.EqualFold(host, "localhost") || err == nil && ip.IsLoopback()
 }
+
+// NeedsLogin reports whether the clients at a host have to log in, unless they have a certificate.
+func (c *Config) NeedsLogin(host string) bool {
+	return c.RequireLogin || !c.Insecure && !IsLoopback(host)
+}
+
+// IsLocalURL reports whether a URL leads somewhere else on each machine.
+func IsLocalURL(text string) bool {
+	address, err := ParseURL(text)
+	if err != nil {
+		return true
+	}
+	if ip, err := netip.ParseAddr(address.Hostname()); err == nil {
+		return ip.IsLoopback() || ip.Unmap().IsUnspecified()
+	}
+	return localName.MatchString(address.Hostname())
+}
+
+// localName has the names that resolvers and the usual hosts files give to loopback addresses.
+var localName = regexp.MustCompile(`(?i)^((.*\.)?localhost[46]?(\.localdomain[46]?)?|ip6-localhost|ip6-loopback)\.?$`)
 
 // Retention returns what automatic compaction keeps. At most one result is not 0.
 func (c *Config) Retention() (keptTime time.Duration, keptRevisions int64, err error) {

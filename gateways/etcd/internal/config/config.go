@@ -34,12 +34,16 @@ type Config struct {
 
 	CertFile, KeyFile, TrustedCAFile string
 	ClientCertAuth                   bool
+	RequireLogin                     bool
 	Insecure                         bool
 
 	QuotaBytes          int64
 	compactionMode      string
 	compactionRetention string
 	ProgressInterval    time.Duration
+
+	// AboveRevision is only for adopt.
+	AboveRevision int64
 }
 
 // Define adds the flags, and returns the settings that they fill.
@@ -66,13 +70,15 @@ func Define(flags *pflag.FlagSet) *Config {
 	flags.Var(pathValue(&c.CertFile), "cert-file", "Use the certificate in this `file` for https URLs")
 	flags.Var(pathValue(&c.KeyFile), "key-file", "Use the private key in this `file`")
 	flags.Var(pathValue(&c.TrustedCAFile), "trusted-ca-file", "Require client certificates from the authorities in this `file`")
-	defineSwitch(flags, &c.ClientCertAuth, "client-cert-auth", "Require client certificates; trusted-ca-file implies this")
-	defineSwitch(flags, &c.Insecure, "insecure", "Serve clients beyond loopback without certificates, so that anyone can read and write")
+	defineSwitch(flags, &c.ClientCertAuth, "client-cert-auth", "Require client certificates; trusted-ca-file implies this, unless require-login is set")
+	defineSwitch(flags, &c.RequireLogin, "require-login", "Make each client without a certificate log in as a user of RushKV, also on loopback")
+	defineSwitch(flags, &c.Insecure, "insecure", "Serve clients beyond loopback without TLS or a login, so that anyone can read and write")
 
 	flags.Var(sizeValue(&c.QuotaBytes), "quota-backend-bytes", "Refuse puts and leases once the namespace has this `size`, such as 8GiB")
 	flags.Var(wordValue(&c.compactionMode), "auto-compaction-mode", "Keep a time (periodic) or a number of revisions (revision) in this `mode`")
 	flags.Var(wordValue(&c.compactionRetention), "auto-compaction-retention", "Keep this `amount`, such as 7d or 1000; a time without a unit is in hours, and 0 keeps all")
 	flags.Var(timeValue(&c.ProgressInterval), "watch-progress-notify-interval", "Notify the idle watchers that ask for it after this `time`")
+	flags.Int64Var(&c.AboveRevision, "above-revision", 0, "For adopt: continue above this `revision`, which clients have seen elsewhere")
 	return c
 }
 

@@ -45,7 +45,6 @@ func TestEachErrorNamesItsFix(t *testing.T) {
 	for _, test := range []struct{ file, args, want string }{
 		{"", "--listen-client-urls http://10.0.0.1:2379", "or set insecure"},
 		{"", "--listen-client-urls http://localhost.example.org:2379", "or set insecure"},
-		{"", "--listen-client-urls https://10.0.0.1:2379" + certificate, "or set insecure"},
 		{"", "--listen-client-urls https://10.0.0.1:1,http://10.0.0.1:2 --trusted-ca-file a" + certificate, "or set insecure"},
 		{"", "--listen-client-urls https://localhost:2379", "needs cert-file and key-file"},
 		{"", "--listen-client-urls http://0.0.0.0:2379 --insecure", "set advertise-client-urls"},

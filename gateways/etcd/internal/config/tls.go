@@ -22,6 +22,9 @@ func (c *Config) TLS() (*tls.Config, error) {
 		return nil, fmt.Errorf("can't read trusted-ca-file: %w", err)
 	}
 	settings.ClientAuth, settings.ClientCAs = tls.RequireAndVerifyClientCert, x509.NewCertPool()
+	if c.RequireLogin && !c.ClientCertAuth {
+		settings.ClientAuth = tls.VerifyClientCertIfGiven
+	}
 	if !settings.ClientCAs.AppendCertsFromPEM(authorities) {
 		return nil, fmt.Errorf("trusted-ca-file %s contains no certificates; use the PEM format", c.TrustedCAFile)
 	}

@@ -53,7 +53,11 @@ func (e Entry) Exists() bool {
 
 // Encode returns bytes that sort by the position.
 func (e Entry) Encode() []byte {
-	data := e.appendTo(make([]byte, 0, 32))
+	return e.appendEncoded(make([]byte, 0, 32))
+}
+
+func (e Entry) appendEncoded(data []byte) []byte {
+	data = e.appendTo(data)
 	for _, field := range []int64{e.CreateRevision, e.Version, e.Lease, int64(e.ValueBytes)} {
 		data = binary.AppendVarint(data, field)
 	}
@@ -96,11 +100,13 @@ type Change struct {
 	Entry
 	// Replaced is the zero value if the key did not exist before.
 	Replaced Entry
+	// These are not encoded. They are set by [DecodePack].
+	IsPacked, EndsPack bool
 }
 
 // Encode returns the value of the record.
 func (c Change) Encode() []byte {
-	return append(append(c.Entry.Encode(), c.Replaced.Encode()...), c.Key...)
+	return append(c.Replaced.appendEncoded(c.Entry.appendEncoded(make([]byte, 0, 64+len(c.Key)))), c.Key...)
 }
 
 // DecodeChange is the inverse of [Change.Encode].

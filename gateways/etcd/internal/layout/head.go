@@ -5,8 +5,12 @@ import (
 	"fmt"
 )
 
-// current is the number of the layout that this package defines.
-const current = 1
+// A namespace gets the second layout with its first pack. That is all the migration it needs, and until then, gateways that know no packs
+// can serve beside the others.
+const (
+	withoutPacks = 1
+	WithPacks    = 2
+)
 
 // Head is the record that each commit writes, on the condition that it is unchanged.
 type Head struct {
@@ -48,7 +52,16 @@ type Deletion struct {
 
 // NewHead returns the head of an empty namespace.
 func NewHead(clusterID string) Head {
-	return Head{Layout: current, Revision: 1, Compacted: -1, ClusterID: clusterID}
+	return Head{Layout: withoutPacks, Revision: 1, Compacted: -1, ClusterID: clusterID}
+}
+
+// LogEnd returns the position after all changes, including those of the deletion.
+func (h Head) LogEnd() Position {
+	end := StartOf(h.Revision + 1)
+	if h.Deletion != nil {
+		end.Index = h.Deletion.Done
+	}
+	return end
 }
 
 // UsedBytes returns the size to which the quota applies. With the remnants, a namespace without any key could stay full.
@@ -63,14 +76,14 @@ func (h Head) Encode() []byte {
 	return data
 }
 
-// DecodeHead refuses the layouts of other releases.
+// DecodeHead refuses the layouts of later releases.
 func DecodeHead(data []byte) (Head, error) {
 	var head Head
 	if err := json.Unmarshal(data, &head); err != nil {
 		return Head{}, fmt.Errorf("the head is malformed: %w", err)
 	}
-	if head.Layout != current {
-		return Head{}, fmt.Errorf("the namespace has layout %d, but this program needs %d; use the release that has created it", head.Layout, current)
+	if head.Layout != withoutPacks && head.Layout != WithPacks {
+		return Head{}, fmt.Errorf("the namespace has layout %d, but this program knows only up to %d; upgrade it", head.Layout, WithPacks)
 	}
 	return head, nil
 }

@@ -4,13 +4,15 @@
 //	k KEY                  the newest entry of a key, which may be a tombstone
 //	v LENGTH KEY ENTRY N   part N of the value of an entry; it never changes
 //	r POSITION             a change, for watches and sweeps
+//	d POSITION             a pack, which stands for the records of many deleted keys
 //	l LEASE                the granted time to live
 //	a LEASE KEY            an attachment
 //	t LEASE                the timer of a lease
+//	s                      shows that gateways have served without a gap
 //	w VERSION GATEWAY      the ticket of a gateway that waits to write
 //	m GATEWAY              a member
 //
-// The last three have a time to live in RushKV, and don't count as bytes of the namespace. Numbers in keys are big-endian.
+// The last four have a time to live in RushKV, and don't count as bytes of the namespace. Numbers in keys are big-endian.
 package layout
 
 import (
@@ -31,15 +33,17 @@ const (
 	Entries     = "k"
 	Values      = "v"
 	Log         = "r"
+	Packs       = "d"
 	Leases      = "l"
 	Attachments = "a"
 	Timers      = "t"
+	ServiceKey  = "s"
 	Tickets     = "w"
 	Members     = "m"
 )
 
-// Counted lists the kinds of records that make up [Head.Bytes].
-var Counted = []string{Attachments, Entries, Leases, Log, Values}
+// Counted lists the kinds of records that make up [Head.Bytes], in the order of their keys.
+var Counted = []string{Attachments, Packs, Entries, Leases, Log, Values}
 
 // MaxPrefixBytes is the length of the prefix with the longest name.
 const MaxPrefixBytes = 72

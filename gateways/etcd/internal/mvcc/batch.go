@@ -12,7 +12,7 @@ import (
 	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
 )
 
-// A batch has to fit into one transaction of RushKV, with room for the head and a ticket.
+// A batch has to fit into one transaction of RushKV, with room for the head and the tickets.
 const (
 	maxWrites     = 1020
 	maxWriteBytes = 3<<20 - 64<<10
@@ -27,7 +27,7 @@ var (
 	ErrFull = errors.New("the batch is full")
 
 	errTxnTooLarge = status.Error(codes.InvalidArgument,
-		"rushkv-etcd: the transaction changes too much; the limit is about 250 keys and 3 MiB; delete a large range outside of a transaction")
+		"rushkv-etcd: the transaction changes too much; the limit is about 3 MiB, and 1,000 keys that have a lease; delete a large range outside of a transaction")
 )
 
 // Write sets or deletes a record.
@@ -50,11 +50,14 @@ type Batch struct {
 	removedBytes int
 	// undo contains what the running request has replaced in pending, or nil for a key that was not in it.
 	undo map[string]*Write
+	// replaced contains the entries that the running request has replaced in the index.
+	replaced []item
 }
 
 // NewBatch returns an empty batch. Its store must fail each read that finds another head than the snapshot.
 func NewBatch(store Store, snapshot Snapshot, quotaBytes int64) *Batch {
 	view := NewView(store, snapshot, nil, nil)
+	view.index = view.index.clone()
 	view.pending = map[string]Write{}
 	return &Batch{View: view, quotaBytes: quotaBytes, undo: map[string]*Write{}}
 }
@@ -62,6 +65,11 @@ func NewBatch(store Store, snapshot Snapshot, quotaBytes int64) *Batch {
 // Head returns the head after all requests so far.
 func (b *Batch) Head() layout.Head {
 	return b.head
+}
+
+// Index ends a batch that was committed with this head, and returns the index at it.
+func (b *Batch) Index(committed layout.Head) *Index {
+	return b.index.at(committed)
 }
 
 // IsDirty reports whether there is anything to commit.
@@ -92,6 +100,7 @@ func (b *Batch) atomically(reserve func(bytes int) error, request func(*Batch) e
 		b.changes = 0
 		b.scanned = 0
 		clear(b.undo)
+		b.replaced = b.replaced[:0]
 	}()
 
 	err := request(b)
@@ -115,6 +124,9 @@ func (b *Batch) atomically(reserve func(bytes int) error, request func(*Batch) e
 		} else {
 			b.pending[key] = *before
 		}
+	}
+	for _, before := range slices.Backward(b.replaced) {
+		b.index.set(before)
 	}
 	if err == ErrFull && !b.isDirty {
 		return errTxnTooLarge
@@ -158,23 +170,29 @@ func (b *Batch) checkQuota() error {
 
 // change gives a key its next entry, which is a tombstone if that is the zero value. old must have the newest entry.
 func (b *Batch) change(old item, entry layout.Entry, value []byte) {
-	entry.Position = layout.Position{Revision: b.head.Revision + 1, Index: b.changes}
-	b.changes++
-
-	if old.Entry != (layout.Entry{}) {
-		b.remove(layout.EntryKey(old.key), len(old.Encode()))
+	change := b.advance(old, entry, false)
+	if old.isPacked {
+		// The history needs the tombstone once the index has it no more. It is counted already.
+		b.write(Write{Record: Record{Key: layout.Parts(old.key, old.Entry)[0].Key}})
 	}
-	b.insert(layout.EntryKey(old.key), entry.Encode())
-	for _, part := range layout.Parts(old.key, entry) {
+	entryKey := layout.EntryKey(old.key)
+	if old.Entry != (layout.Entry{}) {
+		b.head.Bytes -= layout.SizeOf(entryKey, len(old.Encode()))
+	}
+	b.insert(entryKey, change.Entry.Encode())
+	for _, part := range layout.Parts(old.key, change.Entry) {
 		b.insert(part.Key, value[:part.Bytes])
 		value = value[part.Bytes:]
 	}
+	b.insert(layout.LogKey(change.Position), change.Encode())
+}
 
-	change := layout.Change{Key: old.key, Entry: entry}
-	if old.Exists() {
-		change.Replaced = old.Entry
-	}
-	b.insert(layout.LogKey(entry.Position), change.Encode())
+// advance does the part of a change that is the same in a pack: it assigns the position, and updates the index and the attachments.
+func (b *Batch) advance(old item, entry layout.Entry, isPacked bool) layout.Change {
+	entry.Position = layout.Position{Revision: b.head.Revision + 1, Index: b.changes}
+	b.changes++
+	b.replaced = append(b.replaced, old)
+	b.index.set(item{key: old.key, Entry: entry, isPacked: isPacked})
 
 	if old.Lease != entry.Lease && old.Lease != 0 {
 		b.remove(layout.AttachmentKey(old.Lease, old.key), 0)
@@ -182,4 +200,10 @@ func (b *Batch) change(old item, entry layout.Entry, value []byte) {
 	if old.Lease != entry.Lease && entry.Lease != 0 {
 		b.insert(layout.AttachmentKey(entry.Lease, old.key), nil)
 	}
+
+	change := layout.Change{Key: old.key, Entry: entry}
+	if old.Exists() {
+		change.Replaced = old.Entry
+	}
+	return change
 }

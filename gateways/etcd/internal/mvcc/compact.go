@@ -1,8 +1,6 @@
 package mvcc
 
 import (
-	"time"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
@@ -45,26 +43,19 @@ func IsSwept(head layout.Head) bool {
 }
 
 func (b *Batch) nextChanges(from, end layout.Position) ([]layout.Change, layout.Position, error) {
-	var records []Record
-	err := b.scan(b.Revision(), Query{Start: layout.LogKey(from), End: layout.LogKey(end), Limit: sweepChanges}, func(page []Record) error {
-		records = append(records, page...)
-		if len(records) >= sweepChanges {
-			return errStop
-		}
-		return nil
-	})
+	page, err := readLog(b.store, from, sweepChanges, b)
 	if err != nil {
 		return nil, from, err
 	}
-	changes, next, err := decodeLog(records, sweepChanges, end)
+	changes, next := page.before(end)
 	bytes := 0
 	for at, change := range changes {
 		bytes += change.Replaced.ValueBytes
-		if bytes > sweepBytes {
+		if at == sweepChanges || bytes > sweepBytes {
 			return changes[:at], change.Position, nil
 		}
 	}
-	return changes, next, err
+	return changes, next, nil
 }
 
 // sweepLog removes changes with their tombstones, and the values that they have replaced.
@@ -73,19 +64,8 @@ func (b *Batch) sweepLog(end layout.Position) error {
 	if err != nil {
 		return err
 	}
-	var deleted []string
 	for _, change := range changes {
-		if !change.Exists() {
-			deleted = append(deleted, layout.EntryKey(change.Key))
-		}
-	}
-	if err := b.prefetch(b.Revision(), deleted...); err != nil {
-		return err
-	}
-	for _, change := range changes {
-		if err := b.sweep(change); err != nil {
-			return err
-		}
+		b.sweep(change)
 	}
 	b.head.Swept = next
 	if b.head.Freed.Compare(next) < 0 {
@@ -94,8 +74,15 @@ func (b *Batch) sweepLog(end layout.Position) error {
 	return nil
 }
 
-func (b *Batch) sweep(change layout.Change) error {
-	b.remove(layout.LogKey(change.Position), len(change.Encode()))
+func (b *Batch) sweep(change layout.Change) {
+	if change.IsPacked {
+		b.head.Bytes -= change.LogBytes()
+	} else {
+		b.remove(layout.LogKey(change.Position), len(change.Encode()))
+	}
+	if change.EndsPack {
+		b.write(Write{Record: Record{Key: layout.PackKey(change.Position)}, IsDelete: true})
+	}
 	wasFreed := change.Compare(b.head.Freed) < 0
 	if wasFreed {
 		b.head.Remnants -= remnantBytes(change)
@@ -104,14 +91,18 @@ func (b *Batch) sweep(change layout.Change) error {
 		b.removeValue(change.Key, change.Replaced)
 	}
 	if change.Exists() {
-		return nil
+		return
+	}
+	isNewest := b.newest(change.Key).Entry == change.Entry
+	if isNewest && change.IsPacked {
+		b.write(Write{Record: Record{Key: layout.EntryKey(change.Key)}, IsDelete: true})
+		b.head.Bytes -= change.TombstoneBytes()
+		return
 	}
 	b.removeValue(change.Key, change.Entry)
-	newest, err := b.newest(b.Revision(), change.Key)
-	if err == nil && newest.Entry == change.Entry {
+	if isNewest {
 		b.remove(layout.EntryKey(change.Key), len(change.Entry.Encode()))
 	}
-	return err
 }
 
 // freeReplaced is for the changes of the compacted revision, which stay. Without it, a full namespace could not free its last deletion:
@@ -136,9 +127,7 @@ func remnantBytes(change layout.Change) int64 {
 	if change.Exists() {
 		return 0
 	}
-	return layout.SizeOf(layout.LogKey(change.Position), len(change.Encode())) +
-		layout.SizeOf(layout.Parts(change.Key, change.Entry)[0].Key, 0) +
-		layout.SizeOf(layout.EntryKey(change.Key), len(change.Entry.Encode()))
+	return change.LogBytes() + change.TombstoneBytes()
 }
 
 // replacesEarlierRevision is false for a value of the same transaction, which an event still needs.
@@ -150,17 +139,4 @@ func (b *Batch) removeValue(key string, entry layout.Entry) {
 	for _, part := range layout.Parts(key, entry) {
 		b.remove(part.Key, part.Bytes)
 	}
-}
-
-// Jump continues with revisions that were never used, after the records may have returned to an earlier state. A namespace uses less
-// than one revision per microsecond, so the clock is ahead of all. Each earlier watch and read gets "compacted", and starts again.
-func (b *Batch) Jump(clusterID string, now time.Time) error {
-	return b.Apply(nil, func(b *Batch) error {
-		revision := max(b.head.Revision+1, now.UnixMicro())
-		b.head.Revision = revision
-		b.head.Compacted = revision
-		b.head.Epoch = revision
-		b.head.ClusterID = clusterID
-		return nil
-	})
 }

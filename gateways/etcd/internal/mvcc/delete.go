@@ -1,6 +1,7 @@
 package mvcc
 
 import (
+	"fmt"
 	"math"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -8,17 +9,26 @@ import (
 	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
 )
 
-// stepKeys is the number of keys that an empty batch can always delete.
-const stepKeys = 250
+const (
+	// plainKeys is the number of keys that an empty batch can always delete without packs.
+	plainKeys = 250
+	// A step of a deletion ends with this many keys that have a lease, or once its writes may have this size.
+	stepLeasedKeys = 900
+	stepBytes      = 2 << 20
+	// packedBytes is at least the size of a change in a pack, without its key.
+	packedBytes = 64
+	// maxTxnDeleted keys are more than fit into a batch.
+	maxTxnDeleted = 100_000
+)
 
 // DeleteRange evaluates a request that has passed [CheckDelete]. A large range is only noted in the head. Its deletion is then certain,
 // but the response is not valid before the head has reached its revision.
 func (b *Batch) DeleteRange(r *pb.DeleteRangeRequest) (*pb.DeleteRangeResponse, error) {
-	response, items, err := b.findDeleted(r, stepKeys)
+	response, items, err := b.findDeleted(r, plainKeys)
 	if err != nil {
 		return nil, err
 	}
-	if response.Deleted <= stepKeys {
+	if response.Deleted <= plainKeys {
 		b.deleteAll(items)
 		response.Header = b.header()
 		return response, nil
@@ -31,11 +41,11 @@ func (b *Batch) DeleteRange(r *pb.DeleteRangeRequest) (*pb.DeleteRangeResponse, 
 
 // deleteInTxn has no steps, because the other operations have to become visible with the deletion.
 func (b *Batch) deleteInTxn(r *pb.DeleteRangeRequest) (*pb.DeleteRangeResponse, error) {
-	response, items, err := b.findDeleted(r, maxWrites)
+	response, items, err := b.findDeleted(r, maxTxnDeleted)
 	if err != nil {
 		return nil, err
 	}
-	if response.Deleted > maxWrites {
+	if response.Deleted > maxTxnDeleted {
 		return nil, errTxnTooLarge
 	}
 	b.deleteAll(items)
@@ -63,8 +73,22 @@ func (b *Batch) findDeleted(r *pb.DeleteRangeRequest, limit int64) (*pb.DeleteRa
 }
 
 func (b *Batch) deleteAll(items []item) {
-	for _, old := range items {
-		b.change(old, layout.Entry{}, nil)
+	if len(items) <= plainKeys {
+		for _, old := range items {
+			b.change(old, layout.Entry{}, nil)
+		}
+		return
+	}
+	b.head.Layout = layout.WithPacks
+	var pack []byte
+	for at, old := range items {
+		change := b.advance(old, layout.Entry{}, true)
+		b.head.Bytes += change.LogBytes() + change.TombstoneBytes() - change.ReplacedEntryBytes()
+		pack = layout.AppendToPack(pack, change)
+		if len(pack) >= layout.PackBytes || (at+1)%layout.PackChanges == 0 || at+1 == len(items) {
+			b.write(Write{Record: Record{Key: layout.PackKey(change.Position), Value: pack}})
+			pack = nil
+		}
 	}
 }
 
@@ -75,14 +99,14 @@ func (b *Batch) ContinueDeletion() error {
 
 func (b *Batch) stepDeletion() error {
 	deletion := *b.head.Deletion
-	items, err := b.nextDeleted(deletion)
+	items, hasMore, err := b.nextDeleted(deletion)
 	if err != nil {
 		return err
 	}
 	b.changes = deletion.Done
 	b.deleteAll(items)
 
-	if len(items) == stepKeys {
+	if hasMore {
 		deletion.Start = []byte(after(items[len(items)-1].key))
 		deletion.Done = b.changes
 		b.head.Deletion = &deletion
@@ -95,18 +119,35 @@ func (b *Batch) stepDeletion() error {
 	return nil
 }
 
-// nextDeleted returns up to stepKeys keys.
-func (b *Batch) nextDeleted(deletion layout.Deletion) ([]item, error) {
-	if deletion.Lease != 0 {
-		return b.attachedItems(deletion.Lease, string(deletion.Start))
-	}
-	var items []item
-	err := b.each(Span{string(deletion.Start), string(deletion.End)}, b.head.Revision, stepKeys, func(next item) error {
+// nextDeleted returns the keys for one step, and whether there may be more.
+func (b *Batch) nextDeleted(deletion layout.Deletion) (items []item, hasMore bool, err error) {
+	var leased, bytes int
+	take := func(next item) (isFull bool) {
 		items = append(items, next)
-		if len(items) == stepKeys {
+		bytes += packedBytes + len(next.key)
+		if next.Lease != 0 {
+			leased++
+			bytes += writeOverhead + len(next.key)
+		}
+		return leased == stepLeasedKeys || bytes >= stepBytes
+	}
+	if deletion.Lease == 0 {
+		for next := range b.index.existing(Span{string(deletion.Start), string(deletion.End)}) {
+			if take(next) {
+				return items, true, nil
+			}
+		}
+		return items, false, nil
+	}
+	err = b.eachAttached(deletion.Lease, string(deletion.Start), stepLeasedKeys, func(key string) error {
+		next := b.newest(key)
+		if next.Lease != deletion.Lease {
+			return corrupt(fmt.Errorf("the key %.64q is attached to the lease %x, but does not have it", key, deletion.Lease))
+		}
+		if hasMore = take(next); hasMore {
 			return errStop
 		}
 		return nil
 	})
-	return items, err
+	return items, hasMore, err
 }

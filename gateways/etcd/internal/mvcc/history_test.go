@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -21,13 +20,16 @@ import (
 type memory struct {
 	t       *testing.T
 	head    layout.Head
+	index   *Index
 	records map[string][]byte
 	// meanwhile runs before each read of a view.
 	meanwhile func()
 }
 
 func newMemory(t *testing.T) *memory {
-	return &memory{t: t, head: layout.NewHead("cluster"), records: map[string][]byte{}}
+	m := &memory{t: t, head: layout.NewHead("cluster"), records: map[string][]byte{}}
+	m.index, _ = LoadIndex(m)
+	return m
 }
 
 func (m *memory) interfere() {
@@ -73,29 +75,30 @@ func unlimited(int) error {
 }
 
 func (m *memory) view() *View {
-	return NewView(m, Snapshot{Head: m.head}, nil, unlimited)
+	return NewView(m, Snapshot{Head: m.head, Index: m.index}, nil, unlimited)
 }
 
 func (m *memory) batch() *Batch {
-	return NewBatch(m, Snapshot{Head: m.head}, math.MaxInt64)
+	return NewBatch(m, Snapshot{Head: m.head, Index: m.index}, math.MaxInt64)
 }
 
 // commit also checks the count of bytes.
 func (m *memory) commit(batch *Batch) {
 	m.head = batch.Head()
+	m.index = batch.Index(m.head)
 	for _, write := range batch.Writes() {
 		m.records[write.Key] = write.Value
 		if write.IsDelete {
 			delete(m.records, write.Key)
 		}
 	}
-	var bytes int64
-	for key, value := range m.records {
-		if slices.Contains(layout.Counted, key[:1]) {
-			bytes += layout.SizeOf(key, len(value))
+	tally := layout.Tally{Swept: m.head.Swept}
+	for _, key := range slices.Sorted(maps.Keys(m.records)) {
+		if slices.Contains(layout.Counted, key[:1]) && tally.Add(key, m.records[key]) != nil {
+			m.t.Fatalf("the record %q is malformed", key)
 		}
 	}
-	if bytes != m.head.Bytes {
+	if bytes := tally.Bytes; bytes != m.head.Bytes {
 		m.t.Fatalf("the records have %d bytes, but the head says %d", bytes, m.head.Bytes)
 	}
 }
@@ -229,10 +232,8 @@ func TestALargeDeletionIsInvisibleUntilItsLastStep(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			m := newMemory(t)
 			m.apply(func(b *Batch) error { return errOf(b.Grant(7, 60)) })
-			const count = 2 * stepKeys
-			for number := range count {
-				m.apply(put(fmt.Sprint("k", number), "v", 7))
-			}
+			const count = 2*stepLeasedKeys + 100
+			m.fill(count, 7)
 			before := m.head.Revision
 
 			for m.apply(request); m.head.Deletion != nil; {
@@ -250,8 +251,8 @@ func TestALargeDeletionIsInvisibleUntilItsLastStep(t *testing.T) {
 			}
 
 			found, listErr := list(m.view(), 0)
-			changes, _, logErr := m.view().Changes(layout.StartOf(before+1), before+1)
-			if err := errors.Join(listErr, logErr); err != nil || len(found) != 0 || len(changes) != count || m.head.Revision != before+1 {
+			changes, err := m.changesSince(before + 1)
+			if err := errors.Join(listErr, err); err != nil || len(found) != 0 || len(changes) != count || m.head.Revision != before+1 {
 				t.Errorf("revision %d has %d keys and %d changes, and the error is %v", m.head.Revision, len(found), len(changes), err)
 			}
 		})
@@ -287,21 +288,10 @@ func TestAMissingValueIsCorruption(t *testing.T) {
 	}
 }
 
-func TestAJumpAdvancesEvenWithAClockThatIsBehind(t *testing.T) {
-	m := newMemory(t)
-	m.head.Revision = time.Now().Add(time.Hour).UnixMicro()
-	batch := m.batch()
-	if err := batch.Jump("next", time.Now()); err != nil || batch.Head().Compacted != m.head.Revision+1 {
-		t.Errorf("the head is %+v, and the error is %v", batch.Head(), err)
-	}
-}
-
 func TestATransactionThatWritesMayNotScanWithoutEnd(t *testing.T) {
 	m := newMemory(t)
-	for number := range 300 {
-		m.apply(put(fmt.Sprint("k", number), "", 0))
-	}
-	count := &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), CountOnly: true}
+	m.fill(300, 0)
+	count := &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), KeysOnly: true}
 	txn := &pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: count}}}, 3600)}
 	if err := m.batch().Apply(unlimited, func(b *Batch) error { return errOf(b.Txn(txn)) }); err != errTxnScansTooMuch {
 		t.Errorf("got %v", err)

@@ -16,6 +16,8 @@ const itemBytes = 256
 type item struct {
 	key string
 	layout.Entry
+	// isPacked is set for a tombstone that only a pack has.
+	isPacked bool
 	// value is only set by loadValues.
 	value []byte
 }
@@ -31,63 +33,63 @@ func (i item) message() *mvccpb.KeyValue {
 	}
 }
 
-// newest returns the last entry of a key, which may be later than the revision.
-func (v *View) newest(revision int64, key string) (item, error) {
-	record, err := v.get(revision, layout.EntryKey(key))
-	if record == nil {
-		return item{key: key}, err
+// newest returns the last entry of a key. During a deletion, that can be later than the newest revision.
+func (v *View) newest(key string) item {
+	last := v.index.get(key)
+	if !last.Exists() && last.Compare(v.head.Swept) < 0 {
+		return item{key: key}
 	}
-	return itemOf(*record)
+	return last
 }
 
-func itemOf(record Record) (item, error) {
-	entry, err := layout.DecodeEntry(record.Value)
-	if err != nil {
-		return item{}, corrupt(err)
-	}
-	return item{key: record.Key[len(layout.Entries):], Entry: entry}, nil
+// isNewest reports whether the index has no change after a revision.
+func (v *View) isNewest(revision int64) bool {
+	return revision == v.Revision() && v.head.Deletion == nil
 }
 
 // each passes the keys that a span had at a revision to visit, in their order. If visit expects to return errStop, expected is the
 // number of keys up to then, and otherwise 0.
 func (v *View) each(span Span, revision, expected int64, visit func(item) error) error {
-	if span.isEmpty() {
-		return nil
+	pageSize := int64(MaxReadRecords)
+	if expected > 0 {
+		pageSize = min(expected, pageSize)
 	}
-	visitPage := func(records []Record) error {
-		items := make([]item, len(records))
-		for at, record := range records {
-			var err error
-			if items[at], err = itemOf(record); err != nil {
-				return err
+	// Items only wait in the page behind one that has to be rewound, so that its reads are shared.
+	var page []item
+	flush := func() error {
+		err := v.rewind(page, revision)
+		for _, next := range page {
+			if err == nil && next.Exists() {
+				err = visit(next)
 			}
 		}
-		if err := v.rewind(items, revision); err != nil {
-			return err
-		}
-		for _, next := range items {
-			if !next.Exists() {
-				continue
-			}
-			if err := visit(next); err != nil {
-				return err
-			}
-		}
-		return nil
+		page = page[:0]
+		return err
 	}
 
-	query := span.query(expected)
-	if query.IsScan() {
-		return v.scan(revision, query, visitPage)
+	candidates := v.index.since(span, revision)
+	if v.isNewest(revision) {
+		candidates = v.index.existing(span)
 	}
-	record, err := v.get(revision, query.Start)
-	if record == nil {
-		return err
+	var err error
+	for next := range candidates {
+		v.scanned++
+		if len(page) == 0 && next.Revision <= revision {
+			err = visit(next)
+		} else if page = append(page, next); int64(len(page)) == pageSize {
+			err = flush()
+		}
+		if err != nil {
+			break
+		}
 	}
-	if err := visitPage([]Record{*record}); err != errStop {
-		return err
+	if err == nil {
+		err = flush()
 	}
-	return nil
+	if err == errStop {
+		return nil
+	}
+	return err
 }
 
 // rewind replaces each entry that is later than the revision with the one that its key had then.
@@ -168,8 +170,15 @@ func (v *View) explainMissing(missing item, revision int64) error {
 func (v *View) collect(span Span, revision, limit int64) (items []item, count int64, err error) {
 	var total int64
 	isCounted := false
-	if v.counts != nil && !span.isOneKey() {
+	switch {
+	case span.isOneKey():
+	case v.isNewest(revision):
+		total, isCounted = v.index.count(span), true
+	case v.counts != nil:
 		total, isCounted = v.counts.Count(span, revision)
+	}
+	if isCounted && limit == 0 {
+		return nil, total, nil
 	}
 	err = v.each(span, revision, limit, func(next item) error {
 		count++

@@ -1,7 +1,6 @@
 package mvcc
 
 import (
-	"fmt"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -114,35 +113,6 @@ func (v *View) eachAttached(lease int64, start string, expected int, visit func(
 	})
 }
 
-// attachedItems returns up to stepKeys keys of a lease.
-func (b *Batch) attachedItems(lease int64, start string) ([]item, error) {
-	var keys, recordKeys []string
-	err := b.eachAttached(lease, start, stepKeys, func(key string) error {
-		keys = append(keys, key)
-		recordKeys = append(recordKeys, layout.EntryKey(key))
-		if len(keys) == stepKeys {
-			return errStop
-		}
-		return nil
-	})
-	if err != nil {
-		return nil, err
-	}
-	if err := b.prefetch(b.Revision(), recordKeys...); err != nil {
-		return nil, err
-	}
-	items := make([]item, len(keys))
-	for at, key := range keys {
-		if items[at], err = b.newest(b.Revision(), key); err != nil {
-			return nil, err
-		}
-		if items[at].Lease != lease {
-			return nil, corrupt(fmt.Errorf("the key %.64q is attached to the lease %x, but does not have it", key, lease))
-		}
-	}
-	return items, nil
-}
-
 // Grant creates a lease whose id is not 0.
 func (b *Batch) Grant(lease, seconds int64) (*pb.LeaseGrantResponse, error) {
 	if err := b.checkQuota(); err != nil {
@@ -159,7 +129,7 @@ func (b *Batch) Grant(lease, seconds int64) (*pb.LeaseGrantResponse, error) {
 	seconds = max(seconds, minLeaseTTL)
 	ttl := time.Duration(seconds) * time.Second
 	b.insert(layout.LeaseKey(lease), layout.EncodeTTL(ttl))
-	b.write(Write{Record: Record{Key: layout.TimerKey(lease), Value: layout.EncodeTTL(ttl), TTL: ttl}})
+	b.startTimer(lease, ttl)
 	return &pb.LeaseGrantResponse{Header: b.header(), ID: lease, TTL: seconds}, nil
 }
 
@@ -175,15 +145,19 @@ func (b *Batch) Revoke(lease int64) (*pb.LeaseRevokeResponse, error) {
 	return &pb.LeaseRevokeResponse{Header: b.header()}, nil
 }
 
-// Expire revokes a lease if its timer has gone. Only a grant creates a timer, so no renewal can follow.
+// Expire revokes a lease that has run out. Only a batch creates a timer, so no renewal can come in between. After an outage, the error
+// is [ErrOutage].
 func (b *Batch) Expire(lease int64) error {
-	if timer, err := b.get(b.Revision(), layout.TimerKey(lease)); timer != nil || err != nil {
+	if _, err := b.GrantedTTL(lease); err == rpctypes.ErrGRPCLeaseNotFound {
+		return nil
+	} else if err != nil {
 		return err
 	}
-	if _, err := b.Revoke(lease); err != rpctypes.ErrGRPCLeaseNotFound {
+	if hasRunOut, err := b.hasRunOut(lease); !hasRunOut {
 		return err
 	}
-	return nil
+	_, err := b.Revoke(lease)
+	return err
 }
 
 func (b *Batch) removeLease(lease int64) {

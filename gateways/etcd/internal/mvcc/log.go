@@ -1,37 +1,85 @@
 package mvcc
 
 import (
+	"slices"
+
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
 )
 
+// logPageChanges leaves room for other queries in the same read.
+const logPageChanges = 700
+
+// logPage has consecutive changes. It is only empty if it is the last one.
+type logPage struct {
+	head    layout.Head
+	changes []layout.Change
+	// isLast says whether it reaches the end of the log.
+	isLast bool
+}
+
+// readLog returns up to limit single changes and one pack. If it is for a batch, that adds its own writes.
+func readLog(store Store, from layout.Position, limit int, batch *Batch) (logPage, error) {
+	queries := []Query{
+		{Start: layout.LogKey(from), End: layout.End(layout.Log), Limit: limit},
+		{Start: layout.PackKey(from), End: layout.End(layout.Packs), Limit: 1},
+	}
+	head, results, err := store.Read(queries...)
+	if err != nil {
+		return logPage{}, err
+	}
+	if head.Swept.Compare(from) > 0 {
+		return logPage{}, ErrOvertaken
+	}
+	singles, packs := results[0], results[1]
+	if batch != nil {
+		// The changes of a batch come after all stored ones.
+		singles = batch.withPending(singles, queries[0].Start, queries[0].End)
+		packs = batch.withPending(packs, queries[1].Start, queries[1].End)
+	}
+
+	changes := make([]layout.Change, min(len(singles), limit))
+	for at := range changes {
+		if changes[at], err = layout.DecodeChange(singles[at].Value); err != nil {
+			return logPage{}, corrupt(err)
+		}
+	}
+	if len(packs) == 0 {
+		return logPage{head, changes, len(changes) < limit}, nil
+	}
+	packed, err := layout.DecodePack(packs[0].Value)
+	if err != nil {
+		return logPage{}, corrupt(err)
+	}
+	if changes = changes[:countBefore(changes, packed[0].Position)]; len(changes) < limit {
+		changes = append(changes, packed[countBefore(packed, from):]...)
+	}
+	return logPage{head, changes, false}, nil
+}
+
+func countBefore(changes []layout.Change, end layout.Position) int {
+	count, _ := slices.BinarySearchFunc(changes, end, layout.Change.Compare)
+	return count
+}
+
+// before returns the changes before a position that the log has reached, and the position after them.
+func (p logPage) before(end layout.Position) ([]layout.Change, layout.Position) {
+	changes := p.changes[:countBefore(p.changes, end)]
+	if p.isLast || len(changes) < len(p.changes) {
+		return changes, end
+	}
+	return changes, changes[len(changes)-1].Next()
+}
+
 // Changes returns the next page of the log up to a committed revision, and the position after it.
 func (v *View) Changes(from layout.Position, upTo int64) ([]layout.Change, layout.Position, error) {
-	end := layout.StartOf(upTo + 1)
-	head, results, err := v.store.Read(Query{Start: layout.LogKey(from), End: layout.LogKey(end), Limit: MaxReadRecords})
+	page, err := readLog(v.store, from, logPageChanges, nil)
 	if err != nil {
 		return nil, from, err
 	}
-	if head.Swept.Compare(from) > 0 {
-		return nil, from, ErrOvertaken
-	}
-	return decodeLog(results[0], MaxReadRecords, end)
-}
-
-// decodeLog returns the changes of a page, and the position after them. That is end unless the page is full.
-func decodeLog(records []Record, limit int, end layout.Position) ([]layout.Change, layout.Position, error) {
-	changes := make([]layout.Change, min(len(records), limit))
-	for at := range changes {
-		var err error
-		if changes[at], err = layout.DecodeChange(records[at].Value); err != nil {
-			return nil, end, corrupt(err)
-		}
-	}
-	if len(changes) == limit {
-		end = changes[limit-1].Next()
-	}
-	return changes, end, nil
+	changes, next := page.before(layout.StartOf(upTo + 1))
+	return changes, next, nil
 }
 
 // Events adds the values to changes, which are in order. Those after the revision previousAfter also get the key's previous state.

@@ -22,11 +22,11 @@ func (v *View) target(r *pb.PutRequest) (item, error) {
 			return item{}, err
 		}
 	}
-	old, err := v.newest(v.Revision(), string(r.Key))
-	if err == nil && (r.IgnoreValue || r.IgnoreLease) && !old.Exists() {
-		err = rpctypes.ErrGRPCKeyNotFound
+	old := v.newest(string(r.Key))
+	if (r.IgnoreValue || r.IgnoreLease) && !old.Exists() {
+		return item{}, rpctypes.ErrGRPCKeyNotFound
 	}
-	return old, err
+	return old, nil
 }
 
 func (b *Batch) put(r *pb.PutRequest) (*pb.PutResponse, error) {

@@ -68,8 +68,8 @@ func (v *View) Range(r *pb.RangeRequest) (*pb.RangeResponse, error) {
 		return nil, err
 	}
 	response := &pb.RangeResponse{Header: v.header(), Count: count}
-	if v.counts != nil && r.Limit > 0 && int64(len(items)) > r.Limit {
-		// The next page starts after the last key of this one.
+	if v.counts != nil && r.Limit > 1 && int64(len(items)) > r.Limit {
+		// The next page starts after the last key of this one. A limit of 1 asks for the first key, and rarely for a page.
 		v.counts.SetCount(Span{after(items[r.Limit-1].key), span.End}, revision, count-r.Limit)
 	}
 

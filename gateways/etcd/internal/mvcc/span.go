@@ -36,25 +36,6 @@ func (s Span) Contains(key string) bool {
 	return s.Start <= key && (s.End == "" || key < s.End)
 }
 
-func (s Span) isEmpty() bool {
-	return s.End != "" && s.Start >= s.End
-}
-
 func (s Span) isOneKey() bool {
-	return s.End == after(s.Start)
-}
-
-// query selects the first entries of a span that is not empty. A limit of 0 means as many as possible.
-func (s Span) query(limit int64) Query {
-	if s.isOneKey() {
-		return Query{Start: layout.EntryKey(s.Start)}
-	}
-	query := Query{Start: layout.EntryKey(s.Start), End: layout.EntryKey(s.End), Limit: MaxReadRecords}
-	if s.End == "" {
-		query.End = layout.End(layout.Entries)
-	}
-	if limit > 0 {
-		query.Limit = int(min(limit, MaxReadRecords))
-	}
-	return query
+	return len(s.End) == len(s.Start)+1 && s.End == after(s.Start)
 }

@@ -1,7 +1,7 @@
 // Package mvcc is the meaning of etcd's requests, as functions of the records of a namespace.
 //
-// A [View] answers reads. A [Batch] also evaluates writes, and returns the records that they change. Both get their input from a [Store],
-// and know nothing of networks, clocks or RushKV. Their own errors are those that the client receives.
+// A [View] answers reads. A [Batch] also evaluates writes, and returns the records that they change. Both get their input from an [Index]
+// and a [Store], and know nothing of networks, clocks or RushKV. Their own errors are those that the client receives.
 package mvcc
 
 import (
@@ -72,9 +72,11 @@ func Fitting(queries []Query) []Query {
 	return queries
 }
 
-// Snapshot is the result of the first read for a request. It decides which revision the request sees.
+// Snapshot decides which revision a request sees, and has the records that were read together with its head.
 type Snapshot struct {
-	Head    layout.Head
+	Head layout.Head
+	// Index is that of the head. It can be nil for a request that only reads leases or the log.
+	Index   *Index
 	Queries []Query
 	Results [][]Record
 }

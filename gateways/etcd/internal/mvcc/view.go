@@ -12,6 +12,7 @@ import (
 type View struct {
 	store Store
 	head  layout.Head
+	index *Index
 	// known contains the results of the snapshot, and of all queries for single records.
 	known map[Query][]Record
 	// reserve is called before memory is used for a result.
@@ -23,7 +24,7 @@ type View struct {
 	pending map[string]Write
 	// changes is the number of changes that the running request has made.
 	changes uint32
-	// scanned is the number of records that the scans of the running request have read.
+	// scanned is the number of keys that the ranges of the running request have passed.
 	scanned int
 }
 
@@ -33,7 +34,7 @@ func NewView(store Store, snapshot Snapshot, counts Counts, reserve func(bytes i
 	for at, query := range snapshot.Queries {
 		known[query] = snapshot.Results[at]
 	}
-	return &View{store: store, head: snapshot.Head, known: known, counts: counts, reserve: reserve}
+	return &View{store: store, head: snapshot.Head, index: snapshot.Index, known: known, counts: counts, reserve: reserve}
 }
 
 // Revision returns the newest revision, including the changes of the running request.
@@ -116,7 +117,6 @@ func (v *View) scan(revision int64, query Query, visit func([]Record) error) err
 			}
 			records = results[0]
 		}
-		v.scanned += len(records)
 		pageEnd := query.End
 		if len(records) == query.Limit {
 			pageEnd = after(records[len(records)-1].Key)

@@ -56,7 +56,7 @@ func (n *Namespace) Contact() context.Context {
 
 // pollHead notices outages and restores, also while there are no requests.
 func (n *Namespace) pollHead() error {
-	_, err := n.Refresh(n.ctx)
+	_, err := n.refreshIndex(n.ctx)
 	f := n.follower
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -93,11 +93,21 @@ func (n *Namespace) watchHead() error {
 		} else if err != nil {
 			return err
 		}
-		if head, _ := n.Head(); event.Version > head.Version {
-			if _, err := n.Refresh(n.ctx); err != nil {
+		if event.Version > n.mirror.current.Load().version() {
+			if err := n.followTo(event.Version); err != nil {
 				return err
 			}
 		}
 	}
 	return nil
+}
+
+// followTo does not insist on the version, because the event may be that of a head that has been replaced.
+func (n *Namespace) followTo(version uint64) error {
+	return n.mirror.advance(func() (err error) {
+		if version > n.mirror.current.Load().version() {
+			_, err = n.follow(nil)
+		}
+		return err
+	})
 }

@@ -1,6 +1,7 @@
 package namespace
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -22,7 +23,7 @@ func (n *Namespace) Renew(ctx context.Context, lease int64) (*pb.LeaseKeepAliveR
 	// The revision is from before the renewal, so it is never later than that of a revocation.
 	response := &pb.LeaseKeepAliveResponse{ID: lease, Header: &pb.ResponseHeader{}}
 	var ttl time.Duration
-	err := n.Read(ctx, n.config.Budget.Meter(0), mvcc.LeaseHints(lease), func(view *mvcc.View) (err error) {
+	err := n.ReadLease(ctx, lease, func(view *mvcc.View) (err error) {
 		response.Header.Revision = view.Revision()
 		ttl, err = view.GrantedTTL(lease)
 		return err
@@ -37,16 +38,27 @@ func (n *Namespace) Renew(ctx context.Context, lease int64) (*pb.LeaseKeepAliveR
 	timer := n.records.prefix + layout.TimerKey(lease)
 	isRunning := rushkv.HasValue(timer, string(layout.EncodeTTL(ttl)))
 	touched, err := n.records.client.Txn(n.ctx).If(isRunning).Then(rushkv.OpTouch(timer, ttl)).Commit()
-	if touched.Succeeded {
-		response.TTL = int64(ttl / time.Second)
+	if err == nil && !touched.Succeeded {
+		// The timer may have expired in an outage.
+		err = n.writeInternal(ctx, mvcc.LeaseHints(lease), func(batch *mvcc.Batch) (err error) {
+			ttl, err = batch.Revive(lease)
+			return err
+		})
 	}
+	if err == rpctypes.ErrGRPCLeaseNotFound {
+		return response, nil
+	}
+	response.TTL = int64(ttl / time.Second)
 	return response, err
 }
 
 // expireLeases revokes each lease whose timer has gone, until anything fails. The next run finds those that it has missed.
 func (n *Namespace) expireLeases() error {
-	ctx, cancel := context.WithCancel(n.ctx)
+	ctx, cancel := n.whileServing()
 	defer cancel()
+	if n.config.Serving.Err() != nil {
+		return nil
+	}
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(maxExpiries)
 	expire := func(lease int64) {
@@ -55,10 +67,20 @@ func (n *Namespace) expireLeases() error {
 		})
 	}
 	err := n.findExpired(ctx, expire)
-	if failure := group.Wait(); failure != nil {
-		return failure
+	if err = cmp.Or(group.Wait(), err); err == mvcc.ErrOutage || n.config.Serving.Err() != nil {
+		return nil
 	}
 	return err
+}
+
+// whileServing returns a context that ends with the namespace, or when the gateway begins to stop.
+func (n *Namespace) whileServing() (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(n.ctx)
+	stop := context.AfterFunc(n.config.Serving, cancel)
+	return ctx, func() {
+		stop()
+		cancel()
+	}
 }
 
 func (n *Namespace) findExpired(ctx context.Context, expire func(lease int64)) error {
@@ -68,9 +90,10 @@ func (n *Namespace) findExpired(ctx context.Context, expire func(lease int64)) e
 		return err
 	}
 	defer watcher.Close()
+	n.mayHaveLeases.Store(true)
 
 	var missed []int64
-	err = n.Read(ctx, n.config.Budget.Meter(0), nil, func(view *mvcc.View) (err error) {
+	err = n.Read(ctx, n.config.Budget.Meter(0), func(view *mvcc.View) (err error) {
 		missed, err = view.WithoutTimer()
 		return err
 	})
@@ -85,6 +108,7 @@ func (n *Namespace) findExpired(ctx context.Context, expire func(lease int64)) e
 		if err != nil {
 			return err
 		}
+		n.mayHaveLeases.Store(true)
 		if lease, err := layout.LeaseOf(event.Key[len(n.records.prefix):]); err == nil && event.Kind == rushkv.EventExpire {
 			expire(lease)
 		}

@@ -3,8 +3,10 @@ package namespace
 import (
 	"context"
 	"encoding/json"
+	"slices"
 	"time"
 
+	"github.com/rushkv/rushkv/gateways/etcd/internal/config"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/mvcc"
 )
@@ -20,6 +22,8 @@ type Member struct {
 	ID   uint64   `json:"id"`
 	Name string   `json:"name"`
 	URLs []string `json:"urls"`
+	// Network is the same for gateways that share their loopback addresses. It is empty if that is unknown.
+	Network string `json:"network,omitempty"`
 }
 
 func (n *Namespace) announce() error {
@@ -43,18 +47,30 @@ func (n *Namespace) withdraw() {
 	_ = n.records.delete(ctx, layout.MemberKey(n.config.Member.ID))
 }
 
-// Members returns the gateways that serve the namespace, starting with this one.
-func (n *Namespace) Members(ctx context.Context) ([]Member, error) {
+// Members returns the gateways that serve the namespace, starting with this one, for a client. A URL that names no particular machine could
+// lead that into another namespace, so it only gets those of the network that it has reached this gateway on over loopback.
+func (n *Namespace) Members(ctx context.Context, isOnLoopback bool) ([]Member, error) {
 	_, results, err := store{ctx, n}.Read(mvcc.Query{Start: layout.Members, End: layout.End(layout.Members), Limit: maxMembers})
 	if err != nil {
 		return nil, err
 	}
-	members := []Member{n.config.Member}
+	own := n.config.Member
+	members := []Member{own.forClient(isOnLoopback)}
 	for _, record := range results[0] {
 		var member Member
-		if json.Unmarshal(record.Value, &member) == nil && member.ID != n.config.Member.ID {
+		if json.Unmarshal(record.Value, &member) != nil || member.ID == own.ID {
+			continue
+		}
+		if member = member.forClient(isOnLoopback && own.Network != "" && member.Network == own.Network); len(member.URLs) > 0 {
 			members = append(members, member)
 		}
 	}
 	return members, nil
+}
+
+func (m Member) forClient(sharesNetwork bool) Member {
+	if !sharesNetwork {
+		m.URLs = slices.DeleteFunc(slices.Clone(m.URLs), config.IsLocalURL)
+	}
+	return m
 }

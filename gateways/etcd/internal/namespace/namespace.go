@@ -10,6 +10,7 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	rushkv "github.com/rushkv/rushkv/clients/go"
@@ -17,6 +18,7 @@ import (
 	"github.com/rushkv/rushkv/gateways/etcd/internal/budget"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/mvcc"
+	"github.com/rushkv/rushkv/gateways/etcd/internal/watch"
 )
 
 const (
@@ -39,6 +41,10 @@ type Config struct {
 	Budget budget.Budget
 	// OnConflict runs whenever a batch has to be evaluated again.
 	OnConflict func()
+	// OnCommit runs after each commit of a batch that was no conflict.
+	OnCommit func(took time.Duration, err error)
+	// Serving ends when clients can no longer reach this gateway, so that it can't renew their leases.
+	Serving context.Context
 }
 
 // Namespace is one etcd. Any number of goroutines can use it.
@@ -54,21 +60,26 @@ type Namespace struct {
 	tasks sync.WaitGroup
 
 	follower *follower
-	reads    *batcher[mvcc.Query, pointResult]
+	mirror   mirror
+	reads    *batcher[[]mvcc.Query, pointResult]
 	values   *values
 	counts   counts
 	log      *logCache
 	writer   *writer
+	hub      *watch.Hub
+	// mayHaveLeases is only false if there was none when it was last checked, and no timer has been written since.
+	mayHaveLeases atomic.Bool
 }
 
-func open(ctx context.Context, client *rushkv.Client, config Config, mayCreate bool) (*Namespace, error) {
+// open takes the highest revision that this gateway has seen. If that is 0, it may create the namespace.
+func open(ctx context.Context, client *rushkv.Client, config Config, seen int64) (*Namespace, error) {
 	clusterID, err := client.ClusterID(ctx)
 	if err != nil {
 		return nil, err
 	}
 	ctx = rushkv.WithClusterID(ctx, clusterID)
 	records := records{client, layout.Prefix(config.Name)}
-	head, err := prepare(ctx, records, clusterID, mayCreate)
+	head, err := prepare(ctx, records, clusterID, seen)
 	if err != nil {
 		return nil, err
 	}
@@ -81,14 +92,23 @@ func open(ctx context.Context, client *rushkv.Client, config Config, mayCreate b
 	n.counts = newCounts()
 	n.log = newLogCache()
 	n.writer = newWriter(n)
+	n.hub = watch.NewHub(n)
+	n.mayHaveLeases.Store(true)
+	n.mirror.advancing = make(chan struct{}, 1)
+	if _, err := n.follow(nil); err != nil {
+		n.end(err)
+		return nil, err
+	}
 
 	n.tasks.Go(n.reads.run)
 	n.tasks.Go(n.values.fetches.run)
 	n.tasks.Go(n.writer.run)
 	n.tasks.Go(n.compactAutomatically)
+	n.tasks.Go(func() { n.hub.Run(n.ctx) })
 	n.repeat("watching the head", n.watchHead)
 	n.repeat("reading the head", n.pollHead)
 	n.repeat("finishing a deletion", n.finishAbandonedDeletion)
+	n.repeat("showing that leases can be renewed", n.showService)
 	n.repeat("revoking expired leases", n.expireLeases)
 	n.repeat("freeing compacted revisions", n.sweepLater)
 	n.repeat("announcing the gateway", n.announce)
@@ -155,6 +175,11 @@ func (n *Namespace) read(queries ...mvcc.Query) (reading, error) {
 // Context ends with the namespace. Streams have to end with it.
 func (n *Namespace) Context() context.Context {
 	return n.ctx
+}
+
+// Hub returns the one for all streams of watchers.
+func (n *Namespace) Hub() *watch.Hub {
+	return n.hub
 }
 
 // IsFull reports whether a head has reached the quota.

@@ -20,20 +20,21 @@ var (
 	errVanished    = errors.New("the namespace has disappeared; restore it, or restart the gateway to create an empty one")
 )
 
-// prepare makes the head fit to be served in this cluster, and returns it.
-func prepare(ctx context.Context, records records, clusterID string, mayCreate bool) (layout.Head, error) {
+// prepare makes the head fit to be served in this cluster, and returns it. Its revision is at least the one that was seen, unless that
+// is 0, which allows a new namespace.
+func prepare(ctx context.Context, records records, clusterID string, seen int64) (layout.Head, error) {
 	for {
 		found, err := records.read(ctx)
 		switch {
-		case err == errNoHead && mayCreate:
+		case err == errNoHead && seen == 0:
 			err = create(ctx, records, clusterID)
 		case err == errNoHead:
 			err = errVanished
 		case err != nil:
 		case found.version != found.Head.Version:
 			err = errForeignHead
-		case found.Head.ClusterID != clusterID:
-			err = stepToJump(ctx, records, found, clusterID)
+		case found.Head.ClusterID != clusterID || found.Head.Revision < seen:
+			err = stepToJump(ctx, records, found, clusterID, seen)
 		case found.version == 1:
 			// A restored record has version 1, too. With a second write, no head that is in use can pass for a restored one.
 			_, err = records.commit(ctx, found, found.Head, nil)
@@ -47,7 +48,7 @@ func prepare(ctx context.Context, records records, clusterID string, mayCreate b
 }
 
 func create(ctx context.Context, records records, clusterID string) error {
-	bytes, err := records.countBytes(ctx, 0)
+	bytes, err := records.countBytes(ctx, layout.Head{}, 0)
 	if err != nil {
 		return err
 	}
@@ -66,26 +67,33 @@ func create(ctx context.Context, records records, clusterID string) error {
 }
 
 // stepToJump finishes a deletion before it jumps, because the jump would make the tombstones so far visible.
-func stepToJump(ctx context.Context, records records, base reading, clusterID string) error {
-	batch := mvcc.NewBatch(unchangedStore{ctx: ctx, records: records, base: base}, base.Snapshot, math.MaxInt64)
-	var err error
+func stepToJump(ctx context.Context, records records, base reading, clusterID string, seen int64) error {
 	if base.Head.Deletion != nil {
-		err = batch.ContinueDeletion()
-	} else {
-		err = batch.Jump(clusterID, time.Now())
+		return finishDeletion(ctx, records, base)
 	}
-	if err != nil {
-		return err
-	}
-	head, err := records.commit(ctx, base, batch.Head(), batch.Writes())
-	if err == nil && head.ClusterID == clusterID {
-		slog.Warn("revisions have jumped after a restore or an adoption; all earlier ones are compacted", "from", base.Head.Revision, "to", head.Revision)
+	jumped, err := records.commit(ctx, base, mvcc.Jump(base.Head, clusterID, seen, time.Now()), nil)
+	if err == nil {
+		const text = "revisions have jumped after a restore or an adoption; all earlier ones are compacted"
+		slog.Warn(text, "from", base.Head.Revision, "to", jumped.Head.Revision)
 	}
 	return err
 }
 
-// Adopt checks the records of a namespace that was restored or copied, and makes it jump. It returns the new revision.
-func Adopt(ctx context.Context, client *rushkv.Client, name string) (int64, error) {
+func finishDeletion(ctx context.Context, records records, base reading) (err error) {
+	base.Index, err = mvcc.LoadIndex(unchangedStore{ctx: ctx, records: records, base: base})
+	for err == nil && base.Head.Deletion != nil && base.etag != "" {
+		batch := mvcc.NewBatch(unchangedStore{ctx: ctx, records: records, base: base}, base.Snapshot, math.MaxInt64)
+		if err = batch.ContinueDeletion(); err == nil {
+			base, err = records.commit(ctx, base, batch.Head(), batch.Writes())
+			base.Index = batch.Index(base.Head)
+		}
+	}
+	return err
+}
+
+// Adopt checks the records of a namespace that was restored or copied, and makes it jump, at least above a revision that was seen. It
+// returns the new revision.
+func Adopt(ctx context.Context, client *rushkv.Client, name string, seen int64) (int64, error) {
 	clusterID, err := client.ClusterID(ctx)
 	if err != nil {
 		return 0, err
@@ -99,7 +107,7 @@ func Adopt(ctx context.Context, client *rushkv.Client, name string) (int64, erro
 		return 0, err
 	}
 
-	bytes, err := records.countBytes(ctx, math.MaxInt64)
+	bytes, err := records.countBytes(ctx, found.Head, math.MaxInt64)
 	if err != nil {
 		return 0, err
 	}
@@ -122,6 +130,6 @@ func Adopt(ctx context.Context, client *rushkv.Client, name string) (int64, erro
 	} else if err != nil {
 		return 0, err
 	}
-	head, err = prepare(ctx, records, clusterID, false)
+	head, err = prepare(ctx, records, clusterID, max(seen, 1))
 	return head.Revision, err
 }

@@ -12,20 +12,42 @@ import (
 )
 
 // Read evaluates a request at the newest revision. If a compaction overtakes it, it runs again.
-func (n *Namespace) Read(ctx context.Context, meter *budget.Meter, hints []mvcc.Query, request func(*mvcc.View) error) error {
-	store := store{ctx, n}
-	hints = mvcc.Fitting(hints)
+func (n *Namespace) Read(ctx context.Context, meter *budget.Meter, request func(*mvcc.View) error) error {
 	for {
-		head, results, err := store.Read(hints...)
+		index, err := n.refreshIndex(ctx)
 		if err != nil {
 			return err
 		}
-		snapshot := mvcc.Snapshot{Head: head, Queries: hints, Results: results}
-		if err := request(mvcc.NewView(store, snapshot, n.counts, meter.Reserve)); err != mvcc.ErrOvertaken {
+		snapshot := mvcc.Snapshot{Head: index.Head(), Index: index}
+		if err := request(mvcc.NewView(store{ctx, n}, snapshot, n.counts, meter.Reserve)); err != mvcc.ErrOvertaken {
 			return err
 		}
 		meter.Release()
 	}
+}
+
+// ReadLease evaluates a request that reads only the records of one lease.
+func (n *Namespace) ReadLease(ctx context.Context, lease int64, request func(*mvcc.View) error) error {
+	hints := mvcc.LeaseHints(lease)
+	head, results, err := store{ctx, n}.Read(hints...)
+	if err != nil {
+		return err
+	}
+	return request(mvcc.NewView(store{ctx, n}, mvcc.Snapshot{Head: head, Queries: hints, Results: results}, nil, nil))
+}
+
+// refreshIndex returns the index of a head that was the newest during the call.
+func (n *Namespace) refreshIndex(ctx context.Context) (*mvcc.Index, error) {
+	head, err := n.Refresh(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return n.indexSince(ctx, head.Version)
+}
+
+// Keys returns the number of keys at a recent revision.
+func (n *Namespace) Keys() int {
+	return n.mirror.current.Load().index.Keys()
 }
 
 // Refresh returns the newest head.
@@ -40,10 +62,10 @@ type store struct {
 	namespace *Namespace
 }
 
-// pointResult is the result of a query for a single record.
+// pointResult is the result of some queries for single records.
 type pointResult struct {
 	head    *layout.Head
-	records []mvcc.Record
+	results [][]mvcc.Record
 }
 
 func (s store) Read(queries ...mvcc.Query) (layout.Head, [][]mvcc.Record, error) {
@@ -55,33 +77,28 @@ func (s store) Read(queries ...mvcc.Query) (layout.Head, [][]mvcc.Record, error)
 		found, err := s.namespace.read(queries...)
 		return found.Head, found.Results, err
 	}
-	inputs := queries
-	if len(inputs) == 0 {
-		// The head comes with the result of any query.
-		inputs = []mvcc.Query{{Start: layout.HeadKey}}
-	}
-	outputs, err := s.namespace.reads.do(s.ctx, inputs, len(inputs))
+	outputs, err := s.namespace.reads.do(s.ctx, [][]mvcc.Query{queries}, len(queries))
 	if err != nil {
 		return layout.Head{}, nil, err
 	}
-	results := make([][]mvcc.Record, len(queries))
-	for at := range queries {
-		results[at] = outputs[at].records
-	}
-	return *outputs[0].head, results, nil
+	return *outputs[0].head, outputs[0].results, nil
 }
 
 func (s store) Fetch(parts []layout.Part) ([][]byte, error) {
 	return s.namespace.values.get(s.ctx, parts)
 }
 
-func (n *Namespace) readPoints(queries []mvcc.Query) ([]pointResult, error) {
-	found, err := n.read(queries...)
-	outputs := make([]pointResult, len(found.Results))
-	for at, records := range found.Results {
-		outputs[at] = pointResult{&found.Head, records}
+func (n *Namespace) readPoints(calls [][]mvcc.Query) ([]pointResult, error) {
+	found, err := n.read(slices.Concat(calls...)...)
+	if err != nil {
+		return nil, err
 	}
-	return outputs, err
+	outputs := make([]pointResult, len(calls))
+	for at, queries := range calls {
+		outputs[at] = pointResult{&found.Head, found.Results[:len(queries)]}
+		found.Results = found.Results[len(queries):]
+	}
+	return outputs, nil
 }
 
 // counts implements [mvcc.Counts].

@@ -51,14 +51,19 @@ func (r records) read(ctx context.Context, queries ...mvcc.Query) (reading, erro
 		return reading{}, err
 	}
 
-	results := make([][]mvcc.Record, len(queries))
-	for at, result := range response.Results[1:] {
+	snapshot := mvcc.Snapshot{Head: head, Queries: queries, Results: r.recordsOf(response.Results[1:])}
+	return reading{snapshot, stored.ETag, stored.Version}, nil
+}
+
+func (r records) recordsOf(found []rushkv.OpResult) [][]mvcc.Record {
+	results := make([][]mvcc.Record, len(found))
+	for at, result := range found {
 		results[at] = make([]mvcc.Record, len(result.Records))
 		for position, record := range result.Records {
 			results[at][position] = mvcc.Record{Key: record.Key[len(r.prefix):], Value: record.Value, TTL: record.TTL}
 		}
 	}
-	return reading{mvcc.Snapshot{Head: head, Queries: queries, Results: results}, stored.ETag, stored.Version}, nil
+	return results
 }
 
 func (r records) opOfQuery(query mvcc.Query) rushkv.Op {
@@ -88,23 +93,33 @@ func (r records) fetch(ctx context.Context, keys []string) ([][]byte, error) {
 	return values, err
 }
 
-// commit replaces the head of a reading, and makes the writes in the same transaction. It returns the head as it was stored.
-func (r records) commit(ctx context.Context, base reading, head layout.Head, writes []mvcc.Write) (layout.Head, error) {
+// commit replaces the head of a reading, makes the writes, and runs the queries, in one transaction. If the commit had to be repeated, the
+// reading that it returns may have only the head.
+func (r records) commit(ctx context.Context, base reading, head layout.Head, writes []mvcc.Write, queries ...mvcc.Query) (reading, error) {
 	headKey := r.prefix + layout.HeadKey
 	isUnchanged := rushkv.Absent(headKey)
 	if base.etag != "" {
 		isUnchanged = rushkv.HasETag(headKey, base.etag)
 	}
 	head.Version = base.version + 1
-	ops := []rushkv.Op{rushkv.OpPut(headKey, string(head.Encode()))}
+	ops := make([]rushkv.Op, 0, 1+len(writes)+len(queries))
+	ops = append(ops, rushkv.OpPut(headKey, string(head.Encode())))
 	for _, write := range writes {
 		ops = append(ops, r.opOfWrite(write))
+	}
+	for _, query := range queries {
+		ops = append(ops, r.opOfQuery(query))
 	}
 	response, err := r.client.Txn(ctx).If(isUnchanged).Then(ops...).Commit()
 	if err == nil && !response.Succeeded {
 		err = errConflict
 	}
-	return head, err
+	committed := reading{Snapshot: mvcc.Snapshot{Head: head}, version: head.Version}
+	if err == nil && !response.ResultsLost {
+		committed.etag = response.Results[0].ETag
+		committed.Queries, committed.Results = queries, r.recordsOf(response.Results[1+len(writes):])
+	}
+	return committed, err
 }
 
 func (r records) opOfWrite(write mvcc.Write) rushkv.Op {
@@ -129,20 +144,22 @@ func (r records) delete(ctx context.Context, key string) error {
 }
 
 // countBytes returns what the head should say. It stops as soon as it has found more than limit.
-func (r records) countBytes(ctx context.Context, limit int64) (int64, error) {
-	var bytes int64
+func (r records) countBytes(ctx context.Context, head layout.Head, limit int64) (int64, error) {
+	tally := layout.Tally{Swept: head.Swept}
 	for _, kind := range layout.Counted {
 		for record, err := range r.client.Scan(ctx, rushkv.Prefix(r.prefix+kind)) {
+			if err == nil {
+				err = tally.Add(record.Key[len(r.prefix):], record.Value)
+			}
 			if err != nil {
 				return 0, fmt.Errorf("can't read the records: %w", err)
 			}
-			bytes += layout.SizeOf(record.Key[len(r.prefix):], len(record.Value))
-			if bytes > limit {
-				return bytes, nil
+			if tally.Bytes > limit {
+				return tally.Bytes, nil
 			}
 		}
 	}
-	return bytes, nil
+	return tally.Bytes, nil
 }
 
 // unchangedStore is the store of a batch.

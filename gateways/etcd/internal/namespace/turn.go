@@ -27,6 +27,8 @@ type turn struct {
 	namespace *Namespace
 	gateway   string
 	conflicts int
+	// isContested says whether the last look has found a ticket.
+	isContested bool
 
 	// ticket is the key of this gateway's ticket, or empty.
 	ticket    string
@@ -44,10 +46,16 @@ func (t *turn) query() mvcc.Query {
 	return mvcc.Query{Start: layout.TicketKey(oldest, ""), End: layout.End(layout.Tickets), Limit: 1}
 }
 
+// isUncontested reports whether a batch can be committed without a look at the tickets.
+func (t *turn) isUncontested() bool {
+	return !t.isContested && t.conflicts == 0 && t.ticket == ""
+}
+
 // isOurs decides from the result of the query. If it returns false, it has waited.
 func (t *turn) isOurs(oldest []mvcc.Record, headVersion uint64) bool {
 	n := t.namespace
 	isFree := len(oldest) == 0
+	t.isContested = !isFree
 	if isFree && t.conflicts < patientConflicts {
 		return true
 	}
@@ -93,7 +101,9 @@ func (t *turn) removal() []mvcc.Write {
 	return []mvcc.Write{{Record: mvcc.Record{Key: t.ticket}, IsDelete: true}}
 }
 
-func (t *turn) noteCommit() {
+// noteCommit takes the results of the query in the commit, which may have been lost.
+func (t *turn) noteCommit(results [][]mvcc.Record) {
+	t.isContested = len(results) == 0 || len(results[0]) > 0
 	t.conflicts = 0
 	t.ticket = ""
 }
@@ -103,5 +113,6 @@ func (t *turn) release() {
 	if t.ticket != "" {
 		_ = t.namespace.records.delete(t.namespace.ctx, t.ticket)
 	}
-	t.noteCommit()
+	t.conflicts = 0
+	t.ticket = ""
 }

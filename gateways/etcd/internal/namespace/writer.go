@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/status"
 
@@ -137,27 +138,26 @@ func (w *writer) finish(count int, resultOf func(at int) error) {
 // attempt evaluates and commits one batch, unless it is the turn of another gateway.
 func (w *writer) attempt() error {
 	n := w.namespace
-	queries := []mvcc.Query{w.turn.query()}
-	for _, next := range w.jobs {
-		queries = append(queries, next.hints...)
-	}
-	base, err := n.read(mvcc.Fitting(queries)...)
+	base, isConfirmed, err := w.base()
 	if err != nil {
 		return err
 	}
-	if !w.turn.isOurs(base.Results[0], base.version) {
+	if isConfirmed && !w.turn.isOurs(base.Results[0], base.version) {
 		return nil
 	}
 
-	batch := mvcc.NewBatch(unchangedStore{n.ctx, n.records, base, n.values.get, w.beforeRead}, base.Snapshot, n.config.QuotaBytes)
+	store := unchangedStore{n.ctx, n.records, base, n.values.get, w.beforeRead}
+	batch := mvcc.NewBatch(store, base.Snapshot, n.config.QuotaBytes)
 	results, err := w.evaluate(batch)
 	if err != nil {
 		return err
 	}
 
-	// Without a commit, the results are valid because each read has found the same head.
+	// Without a commit, the results are valid if a read since the arrival of the jobs has found the same head.
 	if batch.IsDirty() {
-		err = w.commit(base, batch)
+		err = n.mirror.advance(func() error { return w.commit(base, batch) })
+	} else if !isConfirmed {
+		_, _, err = store.Read()
 	}
 	if errors.Is(err, rushkv.ErrOutcomeUnknown) && len(results) > 0 {
 		w.finish(len(results), func(int) error { return err })
@@ -171,6 +171,28 @@ func (w *writer) attempt() error {
 		w.finish(len(results), func(at int) error { return results[at] })
 	}
 	return err
+}
+
+// base returns what the next batch starts from. While no other gateway competes, that is the mirror, without a read. If it is outdated,
+// the commit fails.
+func (w *writer) base() (base reading, isConfirmed bool, err error) {
+	n := w.namespace
+	queries := []mvcc.Query{w.turn.query()}
+	for _, next := range w.jobs {
+		queries = append(queries, next.hints...)
+	}
+	seen, _ := n.Head()
+	current := n.mirror.current.Load()
+	// In an outage, a read fails with an error that says that nothing was written.
+	isUsable := current.etag != "" && current.version() >= seen.Version && n.Contact().Err() == nil
+	if isUsable && len(queries) == 1 && w.turn.isUncontested() {
+		return reading{mvcc.Snapshot{Head: current.index.Head(), Index: current.index}, current.etag, current.version()}, false, nil
+	}
+	err = n.mirror.advance(func() (err error) {
+		base, err = n.follow(queries)
+		return err
+	})
+	return base, true, err
 }
 
 // evaluate returns the results of the first jobs.
@@ -206,20 +228,26 @@ func (w *writer) beforeRead() error {
 	return status.FromContextError(w.running.ctx.Err()).Err()
 }
 
+// commit needs the token of the mirror.
 func (w *writer) commit(base reading, batch *mvcc.Batch) error {
 	n := w.namespace
 	writes := batch.Writes()
-	head, err := n.records.commit(n.ctx, base, batch.Head(), append(writes, w.turn.removal()...))
+	started := time.Now()
+	committed, err := n.records.commit(n.ctx, base, batch.Head(), append(writes, w.turn.removal()...), w.turn.query())
+	if err != errConflict {
+		n.config.OnCommit(time.Since(started), err)
+	}
 	if err != nil {
 		return err
 	}
-	w.turn.noteCommit()
+	w.turn.noteCommit(committed.Results)
 	// Watchers are about to ask for these.
 	for _, write := range writes {
 		if strings.HasPrefix(write.Key, layout.Values) && len(write.Value) > 0 {
 			n.values.cache.Set(write.Key, write.Value)
 		}
 	}
-	n.follower.observe(head)
+	n.mirror.publish(batch.Index(committed.Head), committed.etag)
+	n.follower.observe(committed.Head)
 	return nil
 }

@@ -50,13 +50,13 @@ func (g *gateway) namespace(ctx context.Context) (*namespace.Namespace, error) {
 	return n, toStatus(err)
 }
 
-func read[Response any](ctx context.Context, g *gateway, hints []mvcc.Query, request func(*mvcc.View) (*Response, error)) (*Response, error) {
+func read[Response any](ctx context.Context, g *gateway, request func(*mvcc.View) (*Response, error)) (*Response, error) {
 	n, err := g.namespace(ctx)
 	if err != nil {
 		return nil, err
 	}
 	var response *Response
-	err = n.Read(ctx, meterOf(ctx), hints, func(view *mvcc.View) (err error) {
+	err = n.Read(ctx, meterOf(ctx), func(view *mvcc.View) (err error) {
 		response, err = request(view)
 		return err
 	})
@@ -76,14 +76,12 @@ func write[Response any](ctx context.Context, g *gateway, hints []mvcc.Query, re
 	return response, toStatus(err)
 }
 
-// stream runs a stream that only ends with an error, after which the client resumes it. Its context also ends with the gateway and
-// the namespace.
+// stream runs a stream that only ends with an error, after which the client resumes it. Its context also ends with the namespace.
 func (g *gateway) stream(ctx context.Context, serve func(context.Context, context.CancelCauseFunc, *namespace.Namespace) error) error {
 	n, err := g.namespace(ctx)
 	if err == nil {
 		streamCtx, end := context.WithCancelCause(ctx)
 		defer end(nil)
-		defer context.AfterFunc(g.stopping, func() { end(rpctypes.ErrGRPCStopped) })()
 		defer context.AfterFunc(n.Context(), func() { end(context.Cause(n.Context())) })()
 		if requiresLeader(ctx) {
 			defer context.AfterFunc(n.Contact(), func() { end(rpctypes.ErrGRPCNoLeader) })()
@@ -93,11 +91,15 @@ func (g *gateway) stream(ctx context.Context, serve func(context.Context, contex
 		}
 	}
 
-	switch err = toStatus(err); {
-	case ctx.Err() != nil:
+	if ctx.Err() != nil {
 		return status.FromContextError(ctx.Err()).Err()
-	case err == budget.ErrBusy, err == rpctypes.ErrGRPCNoLeader && !requiresLeader(ctx):
-		// clientv3 would give up after these.
+	}
+	return resumable(ctx, toStatus(err))
+}
+
+// resumable replaces the errors after which clientv3 would give up a stream that it could resume.
+func resumable(ctx context.Context, err error) error {
+	if err == budget.ErrBusy || err == rpctypes.ErrGRPCNoLeader && !requiresLeader(ctx) {
 		return rpctypes.ErrGRPCTimeout
 	}
 	return err

@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/mem"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 )
@@ -75,11 +74,12 @@ func (c codec) admit(ctx context.Context, response any) (any, error) {
 	}
 
 	free := sync.OnceFunc(func() { c.unsent.Release(size) })
-	client, _ := peer.FromContext(ctx)
+	client := clientOf(ctx)
 	stalled := time.AfterFunc(stallTimeout, func() {
 		free()
-		if address, isClosable := client.Addr.(closableAddress); isClosable {
-			address.connection.Close()
+		// The connections within the process are shared by many clients.
+		if _, isRemote := client.LocalAddr().(*net.TCPAddr); isRemote {
+			client.Close()
 		}
 	})
 	return admitted{message, func() {
@@ -114,10 +114,15 @@ func (release releasingPool) Put(*[]byte) {
 	release()
 }
 
-// admittingStream passes each response through [codec.admit].
+// admittingStream passes each response through [codec.admit], and has the context that the call was authorized with.
 type admittingStream struct {
 	grpc.ServerStream
 	codec codec
+	ctx   context.Context
+}
+
+func (s admittingStream) Context() context.Context {
+	return s.ctx
 }
 
 func (s admittingStream) SendMsg(response any) error {
@@ -126,30 +131,4 @@ func (s admittingStream) SendMsg(response any) error {
 		return err
 	}
 	return s.ServerStream.SendMsg(response)
-}
-
-// closableListener gives each call access to its connection, through the address of its peer.
-type closableListener struct {
-	net.Listener
-}
-
-type closableConnection struct {
-	net.Conn
-}
-
-type closableAddress struct {
-	net.Addr
-	connection net.Conn
-}
-
-func (l closableListener) Accept() (net.Conn, error) {
-	connection, err := l.Listener.Accept()
-	if err != nil {
-		return nil, err
-	}
-	return closableConnection{connection}, nil
-}
-
-func (c closableConnection) RemoteAddr() net.Addr {
-	return closableAddress{c.Conn.RemoteAddr(), c.Conn}
 }

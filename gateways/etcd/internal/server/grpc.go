@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"slices"
+	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -14,6 +15,7 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -47,8 +49,10 @@ func (g *gateway) newGRPCServer(self *grpc.ClientConn) *grpc.Server {
 	pb.RegisterKVServer(rpc, kvService{gateway: g})
 	pb.RegisterWatchServer(rpc, watchService{gateway: g})
 	pb.RegisterLeaseServer(rpc, leaseService{gateway: g})
-	rpc.RegisterService(only(pb.Maintenance_ServiceDesc, "Status", "Alarm"), maintenanceService{gateway: g})
+	rpc.RegisterService(only(pb.Maintenance_ServiceDesc, "Status", "Alarm", "Defragment", "Hash", "HashKV", "MoveLeader"), maintenanceService{gateway: g})
 	rpc.RegisterService(only(pb.Cluster_ServiceDesc, "MemberList"), clusterService{gateway: g})
+	rpc.RegisterService(only(pb.Auth_ServiceDesc, "Authenticate", "AuthStatus", "AuthEnable", "AuthDisable"), authService{gateway: g})
+	healthpb.RegisterHealthServer(rpc, g.newHealthService())
 
 	client := clientv3.NewCtxClient(g.stopping)
 	client.KV = clientv3.NewKVFromKVClient(pb.NewKVClient(self), nil)
@@ -56,6 +60,7 @@ func (g *gateway) newGRPCServer(self *grpc.ClientConn) *grpc.Server {
 	client.Lease = clientv3.NewLeaseFromLeaseClient(pb.NewLeaseClient(self), client, time.Second)
 	v3lockpb.RegisterLockServer(rpc, v3lock.NewLockServer(client))
 	v3electionpb.RegisterElectionServer(rpc, v3election.NewElectionServer(client))
+	g.metrics.addMethods(rpc.GetServiceInfo())
 	return rpc
 }
 
@@ -70,13 +75,25 @@ func only(service grpc.ServiceDesc, methods ...string) *grpc.ServiceDesc {
 
 func refuse(_ any, stream grpc.ServerStream) error {
 	method, _ := grpc.MethodFromServerStream(stream)
-	const hint = "use rushkvctl for backups, nodes and users; defragmentation is not needed"
+	return unsupported(method)
+}
+
+func unsupported(method string) error {
+	hint := "a member is a gateway, so start or stop one; use rushkvctl for the nodes of the cluster"
+	switch {
+	case strings.HasPrefix(method, "/etcdserverpb.Auth/"):
+		hint = "manage users with rushkvctl user, and set require-login to make each client log in"
+	case method == pb.Maintenance_Snapshot_FullMethodName:
+		hint = "use rushkvctl backup, whose backups contain all namespaces"
+	case !strings.HasPrefix(method, "/etcdserverpb.Cluster/"):
+		hint = "the guide of the gateway lists what differs from etcd"
+	}
 	return status.Errorf(codes.Unimplemented, "rushkv-etcd: %.100s is not supported; %s", method, hint)
 }
 
 func (g *gateway) interceptCall(ctx context.Context, request any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 	var response any
-	err := g.admit(g.calls, info.FullMethod, func() error {
+	err := g.admit(ctx, g.calls, info.FullMethod, request, func(ctx context.Context) error {
 		requestMeter := g.config.Budget.Meter(freeBytes)
 		defer requestMeter.Release()
 		if message, ok := request.(proto.Message); ok {
@@ -108,30 +125,26 @@ func meterOf(ctx context.Context) *budget.Meter {
 }
 
 func (g *gateway) interceptStream(service any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
-	method := info.FullMethod
-	// Clients must not choose the labels of a metric.
-	if service == nil {
-		method = "unknown"
-	}
 	running := g.calls
-	if method == pb.Watch_Watch_FullMethodName {
+	if info.FullMethod == pb.Watch_Watch_FullMethodName {
 		running = g.watches
 	}
-	return g.admit(running, method, func() error { return handle(service, admittingStream{stream, g.codec}) })
+	return g.admit(stream.Context(), running, info.FullMethod, nil, func(ctx context.Context) error {
+		return handle(service, admittingStream{stream, g.codec, ctx})
+	})
 }
 
-// admit runs a call, unless there are too many.
-func (g *gateway) admit(running chan struct{}, method string, call func() error) error {
-	started := time.Now()
-	err := rpctypes.ErrGRPCRequestTooManyRequests
-	select {
-	case running <- struct{}{}:
-		err = call()
-		<-running
-	default:
-	}
-	g.metrics.observe(method, status.Code(err), time.Since(started))
-	return err
+// admit runs a call, unless there are too many, or its client may not make it.
+func (g *gateway) admit(ctx context.Context, running chan struct{}, method string, request any, call func(context.Context) error) error {
+	return g.metrics.observe(method, func() error {
+		select {
+		case running <- struct{}{}:
+			defer func() { <-running }()
+			return g.authorize(ctx, method, request, call)
+		default:
+			return rpctypes.ErrGRPCRequestTooManyRequests
+		}
+	})
 }
 
 // identify completes a header, which may be nil.

@@ -39,11 +39,20 @@ func (s leaseService) LeaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLive
 		// Attachments have no revisions, so only the writer sees them at one instant, and never in the middle of a revocation.
 		return write(ctx, s.gateway, mvcc.LeaseHints(r.ID), func(batch *mvcc.Batch) (*pb.LeaseTimeToLiveResponse, error) { return batch.TimeToLive(r) })
 	}
-	return read(ctx, s.gateway, mvcc.LeaseHints(r.ID), func(view *mvcc.View) (*pb.LeaseTimeToLiveResponse, error) { return view.TimeToLive(r) })
+	n, err := s.namespace(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var response *pb.LeaseTimeToLiveResponse
+	err = n.ReadLease(ctx, r.ID, func(view *mvcc.View) (err error) {
+		response, err = view.TimeToLive(r)
+		return err
+	})
+	return response, toStatus(err)
 }
 
 func (s leaseService) LeaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest) (*pb.LeaseLeasesResponse, error) {
-	return read(ctx, s.gateway, nil, (*mvcc.View).Leases)
+	return read(ctx, s.gateway, (*mvcc.View).Leases)
 }
 
 // renewal is valid once done is closed.

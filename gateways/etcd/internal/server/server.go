@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/rushkv/rushkv/gateways/etcd/internal/budget"
+	"github.com/rushkv/rushkv/gateways/etcd/internal/login"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/namespace"
 )
 
@@ -36,6 +37,9 @@ type Config struct {
 	Clients []Listener
 	// Metrics have only /metrics and the health checks.
 	Metrics []Listener
+	// AdvertisedHosts are further names under which HTTP can reach a loopback socket, as through a proxy.
+	AdvertisedHosts []string
+	Logins          *login.Logins
 
 	ClusterID, MemberID uint64
 	QuotaBytes          int64
@@ -50,6 +54,8 @@ type Listener struct {
 	TLS *tls.Config
 	// IsLoopback restricts the names under which HTTP can reach the socket.
 	IsLoopback bool
+	// NeedsLogin is set if a client without a certificate has to log in.
+	NeedsLogin bool
 }
 
 // gateway is what all services share.
@@ -79,19 +85,19 @@ func Serve(until context.Context, config Config, supervisor *namespace.Superviso
 	}
 	metrics.describe(g)
 
-	// etcd's services for JSON, locks and elections are clients of the others.
-	inProcess := bufconn.Listen(256 << 10)
-	self, err := grpc.NewClient("passthrough:///self",
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return inProcess.DialContext(ctx) }),
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<31-1)),
-	)
+	// etcd's services for locks, elections and JSON are clients of the others. A call for a lock has been authorized already.
+	forLocks, locks, err := connectInProcess(trusted)
 	if err != nil {
 		return err
 	}
-	defer self.Close()
-	rpc := g.newGRPCServer(self)
-	routes, err := g.newClientRoutes(ctx, self)
+	defer locks.Close()
+	forJSON, relay, err := connectInProcess(relayed)
+	if err != nil {
+		return err
+	}
+	defer relay.Close()
+	rpc := g.newGRPCServer(locks)
+	routes, err := g.newClientRoutes(ctx, relay)
 	if err != nil {
 		return err
 	}
@@ -99,20 +105,21 @@ func Serve(until context.Context, config Config, supervisor *namespace.Superviso
 	run := func(serve func(net.Listener) error, listener net.Listener) {
 		go func() { stop(fmt.Errorf("can't serve %s: %w", listener.Addr(), serve(listener))) }()
 	}
-	run(rpc.Serve, inProcess)
+	run(rpc.Serve, forLocks)
+	run(rpc.Serve, forJSON)
 	var webServers []*http.Server
 	for _, listener := range config.Clients {
 		// Only gRPC uses HTTP/2, which a browser can't start without the consent of TLS.
 		protocols := cmux.New(listener.secured())
 		protocols.SetReadTimeout(handshakeTimeout)
-		run(rpc.Serve, closableListener{protocols.Match(reportHandshake, cmux.HTTP2())})
-		web := newWebServer(routes, listener)
+		run(rpc.Serve, clientListener{protocols.Match(reportHandshake, cmux.HTTP2()), listener.originOf})
+		web := g.newWebServer(routes, listener)
 		run(web.Serve, protocols.Match(cmux.Any()))
 		run(func(net.Listener) error { return protocols.Serve() }, listener)
 		webServers = append(webServers, web)
 	}
 	for _, listener := range config.Metrics {
-		web := newWebServer(g.newMetricsRoutes(), listener)
+		web := g.newWebServer(g.newMetricsRoutes(), listener)
 		run(web.Serve, listener.secured())
 		webServers = append(webServers, web)
 	}
@@ -123,6 +130,16 @@ func Serve(until context.Context, config Config, supervisor *namespace.Superviso
 		return nil
 	}
 	return context.Cause(ctx)
+}
+
+func connectInProcess(from origin) (net.Listener, *grpc.ClientConn, error) {
+	listener := bufconn.Listen(256 << 10)
+	connection, err := grpc.NewClient("passthrough:///self",
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }),
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<31-1)),
+	)
+	return clientListener{listener, func(net.Conn) origin { return from }}, connection, err
 }
 
 func (l Listener) secured() net.Listener {

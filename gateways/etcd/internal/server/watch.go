@@ -31,6 +31,7 @@ func (s watchService) Watch(stream pb.Watch_WatchServer) error {
 		}()
 		watchers := watch.Stream{
 			Log:          n,
+			Hub:          n.Hub(),
 			ChangesMeter: s.config.Budget.Meter(freeWatchBytes),
 			ValuesMeter:  s.config.Budget.Meter(freeWatchBytes),
 			Requests:     requests,

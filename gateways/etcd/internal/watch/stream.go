@@ -1,6 +1,7 @@
 // Package watch serves the watchers of one stream from the log of a namespace.
 //
-// The only state of a watcher is its next revision. So one that is slow takes no memory for the events that it has not read.
+// The only state of a watcher is its next revision. So one that is slow takes no memory for the events that it has not read. One that has
+// caught up waits in the [Hub].
 package watch
 
 import (
@@ -36,6 +37,8 @@ type Log interface {
 // Stream is served by one goroutine, which sends both events and progress. So progress never overtakes an event.
 type Stream struct {
 	Log Log
+	// Hub is that of the log.
+	Hub *Hub
 	// The first counts the changes for a group of watchers, and the second the values for one response.
 	ChangesMeter, ValuesMeter *budget.Meter
 	// Requests stays open even if the client has finished sending.
@@ -44,34 +47,54 @@ type Stream struct {
 	// ProgressInterval is the time after which idle watchers get progress, if they have asked for it.
 	ProgressInterval time.Duration
 
-	watchers     map[int64]*watcher
-	nextID       int64
-	owesProgress bool
+	watchers map[int64]*watcher
+	// active contains those that the hub does not have.
+	active map[int64]*watcher
+	inbox  inbox
+	nextID int64
+	// The stream owes the response to a request for progress, or the notices for idle watchers. For both, all watchers are active.
+	owesProgress, owesNotices bool
 }
 
 // Serve returns the error that has ended the stream.
 func (s *Stream) Serve(ctx context.Context) error {
 	s.watchers = map[int64]*watcher{}
+	s.active = map[int64]*watcher{}
+	s.inbox.bell = make(chan struct{}, 1)
+	defer func() {
+		for _, w := range s.watchers {
+			s.remove(w)
+		}
+	}()
 	ticker := time.NewTicker(s.ProgressInterval)
 	defer ticker.Stop()
 	noWait := make(chan struct{})
 	close(noWait)
 
 	for {
-		head, changed := s.Log.Head()
-		isServed, err := s.serveAll(ctx, head.Revision)
+		s.recall()
+		head, _ := s.Log.Head()
+		err := s.serveAll(ctx, head.Revision)
+		if err == nil && s.owesNotices {
+			err = s.notifyIdle(head.Revision)
+		}
 		if err != nil {
 			return err
 		}
-		if !isServed {
-			changed = noWait
+		if !s.owesProgress {
+			s.Hub.park(s.active, &s.inbox)
+		}
+		woken := s.inbox.bell
+		if len(s.active) > 0 {
+			woken = noWait
 		}
 		select {
 		case request := <-s.Requests:
 			err = s.handle(ctx, request)
 		case <-ticker.C:
-			err = s.notifyIdle(head.Revision)
-		case <-changed:
+			s.owesNotices = true
+			s.recallAll()
+		case <-woken:
 		case <-ctx.Done():
 			err = context.Cause(ctx)
 		}
@@ -81,11 +104,11 @@ func (s *Stream) Serve(ctx context.Context) error {
 	}
 }
 
-// serveAll gives each watcher one response, and reports whether all have reached the revision.
-func (s *Stream) serveAll(ctx context.Context, revision int64) (bool, error) {
+// serveAll gives each active watcher its next events, and sends the progress that is owed once all have reached the revision.
+func (s *Stream) serveAll(ctx context.Context, revision int64) error {
 	// Watchers at the same revision search the log together.
 	groups := map[int64][]*watcher{}
-	for _, w := range s.watchers {
+	for _, w := range s.active {
 		if w.next <= revision {
 			groups[w.next] = append(groups[w.next], w)
 		}
@@ -94,24 +117,25 @@ func (s *Stream) serveAll(ctx context.Context, revision int64) (bool, error) {
 	for _, group := range groups {
 		reached, err := s.serveGroup(ctx, group, revision)
 		if err != nil {
-			return false, err
+			return err
 		}
 		isServed = isServed && reached == revision
 	}
 	if !isServed || !s.owesProgress {
-		return isServed, nil
+		return nil
 	}
 
 	s.owesProgress = false
 	// A client resumes after the revision of the progress, which must not take a watcher back before its start.
 	startsLater := func(w *watcher) bool { return w.start > revision }
 	if len(s.watchers) == 0 || slices.ContainsFunc(slices.Collect(maps.Values(s.watchers)), startsLater) {
-		return true, nil
+		return nil
 	}
-	return true, s.Send(responseAt(revision, noWatcher))
+	return s.Send(responseAt(revision, noWatcher))
 }
 
 func (s *Stream) notifyIdle(revision int64) error {
+	s.owesNotices = false
 	for _, w := range s.watchers {
 		if w.wantsProgress && w.isIdle && w.start <= revision && w.next > revision {
 			if err := s.Send(responseAt(revision, w.id)); err != nil {
@@ -121,6 +145,24 @@ func (s *Stream) notifyIdle(revision int64) error {
 		w.isIdle = true
 	}
 	return nil
+}
+
+// recall makes these watchers active, and those that the hub has woken.
+func (s *Stream) recall(watchers ...*watcher) {
+	for _, w := range s.Hub.collect(&s.inbox, watchers...) {
+		s.active[w.id] = w
+	}
+}
+
+func (s *Stream) recallAll() {
+	s.recall(slices.Collect(maps.Values(s.watchers))...)
+}
+
+func (s *Stream) remove(w *watcher) {
+	s.recall(w)
+	s.Hub.forget(w)
+	delete(s.watchers, w.id)
+	delete(s.active, w.id)
 }
 
 func responseAt(revision, id int64) *pb.WatchResponse {
@@ -136,6 +178,7 @@ func (s *Stream) handle(ctx context.Context, request *pb.WatchRequest) error {
 		return s.cancel(request.CancelRequest.WatchId)
 	case *pb.WatchRequest_ProgressRequest:
 		s.owesProgress = true
+		s.recallAll()
 	}
 	return nil
 }
@@ -165,6 +208,7 @@ func (s *Stream) create(ctx context.Context, r *pb.WatchCreateRequest) error {
 		return s.endAsCompacted(w, head.Compacted, "")
 	}
 	s.watchers[w.id] = w
+	s.active[w.id] = w
 	return nil
 }
 
@@ -199,7 +243,7 @@ func (s *Stream) cancel(id int64) error {
 	if s.watchers[id] == nil {
 		return nil
 	}
-	delete(s.watchers, id)
+	s.remove(s.watchers[id])
 	head, _ := s.Log.Head()
 	response := responseAt(head.Revision, id)
 	response.Canceled = true
@@ -208,7 +252,7 @@ func (s *Stream) cancel(id int64) error {
 
 // endAsCompacted tells the client to list the keys again. As in etcd, the header has no revision, from which it might resume instead.
 func (s *Stream) endAsCompacted(w *watcher, oldestRevision int64, reason string) error {
-	delete(s.watchers, w.id)
+	s.remove(w)
 	response := responseAt(0, w.id)
 	response.Canceled = true
 	response.CompactRevision = oldestRevision

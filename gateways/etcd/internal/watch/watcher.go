@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// A response ends with the revision that reaches one of these. That bounds the memory of a stream that nobody reads, and gives the
+	// The events that a watcher gets in one turn end with the revision that reaches one of these. That bounds the memory of a stream that nobody reads, and gives the
 	// other watchers their turn.
 	responseBytes   = 256 << 10
 	responseChanges = 1000
@@ -32,6 +32,10 @@ type watcher struct {
 	next int64
 	// previousAfter is the last revision whose events have no previous state.
 	previousAfter int64
+	// joinsUpTo is the last revision that may share its response with others: the newest one when the watcher was created.
+	joinsUpTo int64
+	// peers belongs to the hub.
+	peers *spanWatchers
 
 	skipsPuts, skipsDeletes       bool
 	wantsFragments, wantsProgress bool
@@ -45,6 +49,7 @@ func newWatcher(id int64, r *pb.WatchCreateRequest, head layout.Head) *watcher {
 		span:           mvcc.SpanOf(r.Key, r.RangeEnd),
 		start:          r.StartRevision,
 		next:           r.StartRevision,
+		joinsUpTo:      head.Revision,
 		previousAfter:  math.MaxInt64,
 		skipsPuts:      slices.Contains(r.Filters, pb.WatchCreateRequest_NOPUT),
 		skipsDeletes:   slices.Contains(r.Filters, pb.WatchCreateRequest_NODELETE),
@@ -82,7 +87,7 @@ func (s *Stream) serveGroup(ctx context.Context, group []*watcher, upTo int64) (
 	for _, w := range group {
 		err := searchErr
 		if err == nil {
-			err = s.deliver(ctx, w, w.filter(changes), reached)
+			err = s.deliver(ctx, w, w.filter(changes))
 		}
 		switch err {
 		case nil:
@@ -135,27 +140,36 @@ func (s *Stream) findChanges(ctx context.Context, group []*watcher, upTo int64) 
 	return found, upTo, nil
 }
 
-// deliver sends one response, in fragments if the watcher accepts them. Its header has the revision that the watcher has reached, because
-// some clients resume after that.
-func (s *Stream) deliver(ctx context.Context, w *watcher, changes []layout.Change, reached int64) error {
+// deliver sends the changes of whole revisions, in fragments if the watcher accepts them. A header has the revision of the last event,
+// because some clients resume after that.
+func (s *Stream) deliver(ctx context.Context, w *watcher, changes []layout.Change) error {
 	defer s.ValuesMeter.Release()
 	for len(changes) > 0 {
 		s.ValuesMeter.Release()
-		count := w.nextFragment(changes)
-		events, err := s.Log.Events(ctx, s.ValuesMeter, changes[:count], w.previousAfter)
+		events, err := s.Log.Events(ctx, s.ValuesMeter, changes[:w.nextFragment(changes)], w.previousAfter)
 		if err != nil {
 			return err
 		}
-		changes = changes[count:]
-		response := responseAt(reached, w.id)
-		response.Events = events
-		response.Fragment = len(changes) > 0
-		if err := s.Send(response); err != nil {
-			return err
+		for len(events) > 0 {
+			count := w.nextResponse(changes[:len(events)])
+			revision := changes[count-1].Revision
+			response := responseAt(revision, w.id)
+			response.Events, events, changes = events[:count], events[count:], changes[count:]
+			response.Fragment = len(changes) > 0 && changes[0].Revision == revision
+			if err := s.Send(response); err != nil {
+				return err
+			}
 		}
 		w.isIdle = false
 	}
 	return nil
+}
+
+// nextResponse returns how many of the changes can share a response. Some clients only read the first event, which works in etcd unless
+// they catch up.
+func (w *watcher) nextResponse(changes []layout.Change) int {
+	count, _ := slices.BinarySearchFunc(changes, layout.StartOf(max(changes[0].Revision, w.joinsUpTo)+1), layout.Change.Compare)
+	return count
 }
 
 // nextFragment returns how many of the changes go into the next message.

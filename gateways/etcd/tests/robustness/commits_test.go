@@ -65,6 +65,10 @@ func (c *commits) add(key string, value []byte) {
 	case layout.Log:
 		change := rig.Must(layout.DecodeChange(value))
 		c.changes[change.Revision] = append(c.changes[change.Revision], change)
+	case layout.Packs:
+		for _, change := range rig.Must(layout.DecodePack(value)) {
+			c.changes[change.Revision] = append(c.changes[change.Revision], change)
+		}
 	case layout.Values:
 		c.values[key] = string(value)
 	}
