@@ -6,8 +6,10 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"syscall"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
@@ -110,4 +112,28 @@ func TestTheWriterDropsALongTransactionWhoseCallerHasLeft(t *testing.T) {
 	cancel()
 	s.put("k", "")
 	require.Less(t, s.receivedBytes()-before, 40<<20)
+}
+
+// The gateway is paused while the other one changes the key, and removes the log that says so.
+func TestAGatewayThatHasMissedChangesNeitherReadsNorWritesOldState(t *testing.T) {
+	s := start(t)
+	other := rig.Gateway(t, s.node).Client()
+	for _, compacts := range []bool{false, true} {
+		old := s.put("k", "old")
+		s.gateway.Signal(syscall.SIGSTOP)
+		rig.Must(other.Put(s.ctx, "k", "new"))
+		if last := rig.Must(other.Put(s.ctx, "other", "")).Header.Revision; compacts {
+			rig.Must(other.Compact(s.ctx, last, clientv3.WithCompactPhysical()))
+		}
+		var group sync.WaitGroup
+		for value, holds := range map[string]bool{"old": false, "new": true} {
+			group.Go(func() {
+				txn := s.etcd.Txn(s.ctx).If(clientv3.Compare(clientv3.Value("k"), "=", value)).Then(clientv3.OpPut(value, ""))
+				assert.Equal(t, holds, rig.Must(txn.Commit()).Succeeded)
+			})
+		}
+		group.Go(func() { assert.Greater(t, rig.Must(s.etcd.Get(s.ctx, "k")).Kvs[0].ModRevision, old) })
+		s.gateway.Signal(syscall.SIGCONT)
+		group.Wait()
+	}
 }

@@ -97,3 +97,36 @@ func TestAutomaticCompactionFreesOldRevisions(t *testing.T) {
 	rig.Await(t, "the first value is freed", func() bool { return s.head().Bytes < 1000 })
 	require.Equal(t, "third", string(rig.Must(s.etcd.Get(s.ctx, "k")).Kvs[0].Value))
 }
+
+func TestATransactionDeletesThousandsOfKeys(t *testing.T) {
+	s := start(t)
+	s.fill(5000)
+	before := s.head().Revision
+	deleted := rig.Must(s.etcd.Txn(s.ctx).Then(clientv3.OpPut("k", ""), clientv3.OpDelete("many/", clientv3.WithPrefix())).Commit())
+	require.EqualValues(t, 5000, deleted.Responses[1].GetResponseDeleteRange().Deleted)
+	s.put("many/000007", "again")
+
+	// The gateway loads its index from the packs, and an adoption checks their size.
+	s.gateway.Kill()
+	s.gateway.Restart()
+	require.EqualValues(t, 2, s.count())
+	require.Empty(t, rig.Must(s.etcd.Get(s.ctx, "many/000007", clientv3.WithRev(before+1))).Kvs)
+	require.Len(t, next(t, s.etcd.Watch(s.ctx, "", clientv3.WithPrefix(), clientv3.WithRev(before+1))).Events, 5001)
+	s.gateway.Kill()
+	rig.Must(s.adopt())
+}
+
+func TestLargePutsInJSONWaitForEachOther(t *testing.T) {
+	s := start(t)
+	body := fmt.Sprintf(`{"key": "aw==", "value": "%s"}`, strings.Repeat("dnZ2", 333_333))
+	codes := make(chan int, 16)
+	for range cap(codes) {
+		go func() {
+			code, _ := s.request("POST", "/v3/kv/put", body)
+			codes <- code
+		}()
+	}
+	for range cap(codes) {
+		require.Equal(t, http.StatusOK, <-codes)
+	}
+}

@@ -3,6 +3,7 @@ package tests
 import (
 	"os/exec"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -34,8 +35,8 @@ func (s *site) replaceWith(records []rushkv.Record) {
 	}
 }
 
-func (s *site) adopt() (string, error) {
-	output, err := exec.CommandContext(s.ctx, rig.Program(s.t, "RUSHKV_ETCD"), "adopt", "--rushkv-url="+s.node).CombinedOutput()
+func (s *site) adopt(flags ...string) (string, error) {
+	output, err := exec.CommandContext(s.ctx, rig.Program(s.t, "RUSHKV_ETCD"), append(flags, "adopt", "--rushkv-url="+s.node)...).CombinedOutput()
 	return string(output), err
 }
 
@@ -65,6 +66,29 @@ func TestARestoredPrefixIsOnlyServedWithNewRevisions(t *testing.T) {
 	require.ErrorIs(t, ended.Err(), rpctypes.ErrCompacted)
 	require.Equal(t, "saved", string(rig.Must(s.etcd.Get(s.ctx, "k")).Kvs[0].Value))
 	require.Greater(t, s.put("k", "next"), lost)
+	require.Less(t, s.head().Revision, int64(1e14))
+}
+
+func TestRevisionsDoNotFallBelowThoseOfAnEarlierKindOfJump(t *testing.T) {
+	s := start(t)
+	s.put("k", "saved")
+	backup := s.save()
+	require.Contains(t, rig.Must(s.adopt("--above-revision=1700000000000000")), "more than 14 digits")
+	var seen int64
+	rig.Await(t, "the gateway has jumped", func() bool {
+		response, err := s.etcd.Put(s.ctx, "k", "lost")
+		if err == nil {
+			seen = response.Header.Revision
+		}
+		return seen > 1e15
+	})
+
+	s.gateway.Signal(syscall.SIGSTOP)
+	s.replaceWith(backup)
+	rig.Must(s.adopt())
+	s.gateway.Signal(syscall.SIGCONT)
+	rig.Await(t, "the gateway serves again", func() bool { return errOf(s.etcd.Get(s.ctx, "k")) == nil })
+	require.Greater(t, s.put("k", "next"), seen)
 }
 
 func TestAnIncompleteRestoreIsNotServed(t *testing.T) {

@@ -3,6 +3,7 @@ package tests
 import (
 	"fmt"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -112,4 +113,38 @@ func TestWatchersShareTheReadsOfALargeRevision(t *testing.T) {
 	}
 	// One reader of the log needs about 1 MiB.
 	require.Less(t, s.receivedBytes()-before, 20<<20)
+}
+
+func TestAWatcherThatKeepsUpGetsOneRevisionInEachResponse(t *testing.T) {
+	s := start(t)
+	first := s.put("k/old", "")
+	s.put("k/older", "")
+	stream := s.openWatch(s.etcd, &pb.WatchCreateRequest{Key: []byte("k/"), RangeEnd: []byte("k0"), StartRevision: first})
+	const count = 100
+	var group sync.WaitGroup
+	for number := range count {
+		group.Go(func() { s.put(fmt.Sprint("k/", number), "") })
+	}
+	group.Wait()
+	require.Len(t, rig.Must(stream.Recv()).Events, 2)
+	for range count {
+		response := rig.Must(stream.Recv())
+		require.Len(t, response.Events, 1)
+		require.Equal(t, response.Header.Revision, response.Events[0].Kv.ModRevision)
+	}
+}
+
+// The watcher has last been served long before the compacted revision.
+func TestAnIdleWatcherOutlastsCompactions(t *testing.T) {
+	s := start(t)
+	stream := s.openWatch(s.etcd, &pb.WatchCreateRequest{Key: []byte("idle")})
+	busy := s.etcd.Watch(s.ctx, "busy", clientv3.WithCreatedNotify())
+	next(t, busy)
+	for range 3 {
+		revision := s.put("busy", "")
+		next(t, busy)
+		rig.Must(s.etcd.Compact(s.ctx, revision, clientv3.WithCompactPhysical()))
+	}
+	s.put("idle", "")
+	require.Len(t, rig.Must(stream.Recv()).Events, 1)
 }

@@ -67,7 +67,7 @@ func (b *Batch) Head() layout.Head {
 	return b.head
 }
 
-// Index ends a batch that was committed with this head, and returns the index at it.
+// Index ends a batch, and returns the index after its commit with this head.
 func (b *Batch) Index(committed layout.Head) *Index {
 	return b.index.at(committed)
 }

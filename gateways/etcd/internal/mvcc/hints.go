@@ -8,7 +8,7 @@ import (
 	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
 )
 
-// Hints are the records of leases that a request will probably read. Reading them with the head saves round trips, and changes no result.
+// Hints are the records that a request will probably read. Reading them with the head saves round trips, and changes no result.
 
 // PutHints returns the hints for a put.
 func PutHints(r *pb.PutRequest) []Query {
@@ -17,6 +17,21 @@ func PutHints(r *pb.PutRequest) []Query {
 	}
 	return []Query{{Start: layout.LeaseKey(r.Lease)}}
 }
+
+// ValueHints returns what a range, which may be nil, will need if it is for one small value, and that does not change.
+func (x *Index) ValueHints(r *pb.RangeRequest) []layout.Part {
+	if r == nil || len(r.RangeEnd) > 0 || r.Revision > 0 || r.KeysOnly || r.CountOnly {
+		return nil
+	}
+	last := x.get(string(r.Key))
+	if last.ValueBytes == 0 || last.ValueBytes > maxHintedBytes {
+		return nil
+	}
+	return layout.Parts(last.key, last.Entry)
+}
+
+// maxHintedBytes is low, because a large value would delay the reads that share its call.
+const maxHintedBytes = 16 << 10
 
 // LeaseHints returns the hints for any request about one lease.
 func LeaseHints(lease int64) []Query {

@@ -22,6 +22,8 @@ type memory struct {
 	head    layout.Head
 	index   *Index
 	records map[string][]byte
+	// keys are those of the records, in order, as of the last commit.
+	keys []string
 	// meanwhile runs before each read of a view.
 	meanwhile func()
 }
@@ -44,13 +46,12 @@ func (m *memory) Read(queries ...Query) (layout.Head, [][]Record, error) {
 	m.interfere()
 	results := make([][]Record, len(queries))
 	for at, query := range queries {
-		var keys []string
-		for key := range m.records {
-			if key == query.Start || query.Start < key && key < query.End {
-				keys = append(keys, key)
-			}
-		}
-		slices.Sort(keys)
+		start, _ := slices.BinarySearch(m.keys, query.Start)
+		end, _ := slices.BinarySearch(m.keys, max(query.End, after(query.Start)))
+		keys := slices.DeleteFunc(slices.Clone(m.keys[start:end]), func(key string) bool {
+			_, exists := m.records[key]
+			return !exists
+		})
 		if query.Reverse {
 			slices.Reverse(keys)
 		}
@@ -93,7 +94,8 @@ func (m *memory) commit(batch *Batch) {
 		}
 	}
 	tally := layout.Tally{Swept: m.head.Swept}
-	for _, key := range slices.Sorted(maps.Keys(m.records)) {
+	m.keys = slices.Sorted(maps.Keys(m.records))
+	for _, key := range m.keys {
 		if slices.Contains(layout.Counted, key[:1]) && tally.Add(key, m.records[key]) != nil {
 			m.t.Fatalf("the record %q is malformed", key)
 		}

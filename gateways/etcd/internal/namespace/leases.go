@@ -93,7 +93,7 @@ func (n *Namespace) findExpired(ctx context.Context, expire func(lease int64)) e
 	n.mayHaveLeases.Store(true)
 
 	var missed []int64
-	err = n.Read(ctx, n.config.Budget.Meter(0), func(view *mvcc.View) (err error) {
+	err = n.Read(ctx, n.config.Budget.Meter(0), nil, func(view *mvcc.View) (err error) {
 		missed, err = view.WithoutTimer()
 		return err
 	})

@@ -80,9 +80,10 @@ func stepToJump(ctx context.Context, records records, base reading, clusterID st
 }
 
 func finishDeletion(ctx context.Context, records records, base reading) (err error) {
-	base.Index, err = mvcc.LoadIndex(unchangedStore{ctx: ctx, records: records, base: base})
+	store := unchangedStore{ctx: ctx, records: records, base: func() (reading, error) { return base, nil }}
+	base.Index, err = mvcc.LoadIndex(store)
 	for err == nil && base.Head.Deletion != nil && base.etag != "" {
-		batch := mvcc.NewBatch(unchangedStore{ctx: ctx, records: records, base: base}, base.Snapshot, math.MaxInt64)
+		batch := mvcc.NewBatch(store, base.Snapshot, math.MaxInt64)
 		if err = batch.ContinueDeletion(); err == nil {
 			base, err = records.commit(ctx, base, batch.Head(), batch.Writes())
 			base.Index = batch.Index(base.Head)

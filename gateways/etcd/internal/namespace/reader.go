@@ -5,16 +5,18 @@ import (
 	"slices"
 
 	"github.com/maypok86/otter/v2"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/rushkv/rushkv/gateways/etcd/internal/budget"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/mvcc"
 )
 
-// Read evaluates a request at the newest revision. If a compaction overtakes it, it runs again.
-func (n *Namespace) Read(ctx context.Context, meter *budget.Meter, request func(*mvcc.View) error) error {
+// Read evaluates a request at the newest revision. If a compaction overtakes it, it runs again. If the request is a range, passing that
+// can save a call; otherwise, it is nil.
+func (n *Namespace) Read(ctx context.Context, meter *budget.Meter, hint *pb.RangeRequest, request func(*mvcc.View) error) error {
 	for {
-		index, err := n.refreshIndex(ctx)
+		index, err := n.refreshIndex(ctx, n.mirror.current.Load().index.ValueHints(hint)...)
 		if err != nil {
 			return err
 		}
@@ -36,13 +38,24 @@ func (n *Namespace) ReadLease(ctx context.Context, lease int64, request func(*mv
 	return request(mvcc.NewView(store{ctx, n}, mvcc.Snapshot{Head: head, Queries: hints, Results: results}, nil, nil))
 }
 
-// refreshIndex returns the index of a head that was the newest during the call.
-func (n *Namespace) refreshIndex(ctx context.Context) (*mvcc.Index, error) {
-	head, err := n.Refresh(ctx)
+// refreshIndex returns the index of a head that was the newest during the call. It reads some parts into the cache with that.
+func (n *Namespace) refreshIndex(ctx context.Context, parts ...layout.Part) (*mvcc.Index, error) {
+	var queries []mvcc.Query
+	weight := 0
+	for _, part := range parts {
+		if _, isCached := n.values.cache.GetIfPresent(part.Key); !isCached {
+			queries = append(queries, mvcc.Query{Start: part.Key})
+			weight += 1 + (len(part.Key)+part.Bytes)/layout.MaxKeyBytes
+		}
+	}
+	outputs, err := n.reads.do(ctx, [][]mvcc.Query{queries}, weight)
 	if err != nil {
 		return nil, err
 	}
-	return n.indexSince(ctx, head.Version)
+	for _, record := range slices.Concat(outputs[0].results...) {
+		n.values.cache.Set(record.Key, record.Value)
+	}
+	return n.indexSince(ctx, outputs[0].head.Version)
 }
 
 // Keys returns the number of keys at a recent revision.

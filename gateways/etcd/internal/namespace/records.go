@@ -166,8 +166,9 @@ func (r records) countBytes(ctx context.Context, head layout.Head, limit int64) 
 type unchangedStore struct {
 	ctx     context.Context
 	records records
-	base    reading
-	fetch   func(context.Context, []layout.Part) ([][]byte, error)
+	// base waits until the head that the batch starts from is stored.
+	base  func() (reading, error)
+	fetch func(context.Context, []layout.Part) ([][]byte, error)
 	// beforeRead can end a long evaluation. It may be nil.
 	beforeRead func() error
 }
@@ -178,13 +179,23 @@ func (s unchangedStore) Read(queries ...mvcc.Query) (layout.Head, [][]mvcc.Recor
 			return layout.Head{}, nil, err
 		}
 	}
+	base, err := s.base()
+	if err != nil {
+		return layout.Head{}, nil, err
+	}
 	found, err := s.records.read(s.ctx, queries...)
-	if err == nil && found.etag != s.base.etag {
+	if err == nil && found.etag != base.etag {
 		err = errConflict
 	}
 	return found.Head, found.Results, err
 }
 
 func (s unchangedStore) Fetch(parts []layout.Part) ([][]byte, error) {
+	if len(parts) == 0 {
+		return nil, nil
+	}
+	if _, err := s.base(); err != nil {
+		return nil, err
+	}
 	return s.fetch(s.ctx, parts)
 }

@@ -101,6 +101,16 @@ func (t *turn) removal() []mvcc.Write {
 	return []mvcc.Write{{Record: mvcc.Record{Key: t.ticket}, IsDelete: true}}
 }
 
+// suspend hides the ticket until resume, or until the commit is noted.
+func (t *turn) suspend() (ticket string) {
+	ticket, t.ticket = t.ticket, ""
+	return ticket
+}
+
+func (t *turn) resume(ticket string) {
+	t.ticket = ticket
+}
+
 // noteCommit takes the results of the query in the commit, which may have been lost.
 func (t *turn) noteCommit(results [][]mvcc.Record) {
 	t.isContested = len(results) == 0 || len(results[0]) > 0

@@ -5,20 +5,19 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
-	"time"
 
 	"google.golang.org/grpc/status"
 
 	rushkv "github.com/rushkv/rushkv/clients/go"
 
 	"github.com/rushkv/rushkv/gateways/etcd/internal/budget"
-	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/mvcc"
 )
 
 // maxJobs is about the number of puts that fill a batch.
 const maxJobs = 340
+
+var errNeedsRead = errors.New("a job has hints")
 
 // job is a request that waits for a batch.
 type job struct {
@@ -71,11 +70,11 @@ func (n *Namespace) finishAbandonedDeletion() error {
 	return n.finishDeletion(n.ctx)
 }
 
-// writer commits one batch at a time. The requests that arrive meanwhile form the next one.
+// writer commits one batch at a time. It evaluates the requests that arrive meanwhile as if that commit had succeeded.
 type writer struct {
 	namespace *Namespace
 	queue     chan *job
-	// jobs are those that were taken from the queue, and have no result yet.
+	// jobs are those that were taken from the queue, and are in no draft.
 	jobs []*job
 	// running is the job that is being evaluated, or nil.
 	running *job
@@ -101,8 +100,9 @@ func (w *writer) run() {
 				w.namespace.config.OnConflict()
 				w.turn.noteConflict()
 			default:
-				// These were not part of a commit.
-				w.finish(len(w.jobs), func(int) error { return err })
+				// These were not part of a commit that may have succeeded.
+				fail(w.jobs, err)
+				w.jobs = nil
 			}
 		}
 		w.turn.release()
@@ -128,48 +128,29 @@ func (w *writer) updateJobs() bool {
 	return len(w.jobs) > 0
 }
 
-func (w *writer) finish(count int, resultOf func(at int) error) {
-	for at, next := range w.jobs[:count] {
-		next.done <- resultOf(at)
+func fail(jobs []*job, err error) {
+	for _, next := range jobs {
+		next.done <- err
 	}
-	w.jobs = slices.Delete(w.jobs, 0, count)
 }
 
-// attempt evaluates and commits one batch, unless it is the turn of another gateway.
+// attempt evaluates and commits a batch, unless it is the turn of another gateway. It goes on while the next one is ready in time.
 func (w *writer) attempt() error {
-	n := w.namespace
 	base, isConfirmed, err := w.base()
-	if err != nil {
+	if err != nil || isConfirmed && !w.turn.isOurs(base.Results[0], base.version) {
 		return err
 	}
-	if isConfirmed && !w.turn.isOurs(base.Results[0], base.version) {
-		return nil
+	d := w.newDraft(base.Snapshot, func() (reading, error) { return base, nil })
+	d.isConfirmed = isConfirmed
+	if base.Head.Deletion != nil {
+		err = d.ContinueDeletion()
+	} else {
+		err = w.evaluate(d)
 	}
-
-	store := unchangedStore{n.ctx, n.records, base, n.values.get, w.beforeRead}
-	batch := mvcc.NewBatch(store, base.Snapshot, n.config.QuotaBytes)
-	results, err := w.evaluate(batch)
-	if err != nil {
-		return err
+	for err == nil && d != nil {
+		d, err = w.settle(d)
 	}
-
-	// Without a commit, the results are valid if a read since the arrival of the jobs has found the same head.
-	if batch.IsDirty() {
-		err = n.mirror.advance(func() error { return w.commit(base, batch) })
-	} else if !isConfirmed {
-		_, _, err = store.Read()
-	}
-	if errors.Is(err, rushkv.ErrOutcomeUnknown) && len(results) > 0 {
-		w.finish(len(results), func(int) error { return err })
-		return nil
-	}
-	if errors.Is(err, rushkv.ErrOutcomeUnknown) {
-		// The commit was a step of a deletion, on which no waiting request has had an effect.
-		return fmt.Errorf("%w: %v", rushkv.ErrUnavailable, err)
-	}
-	if err == nil {
-		w.finish(len(results), func(at int) error { return results[at] })
-	}
+	w.discard(d)
 	return err
 }
 
@@ -195,28 +176,37 @@ func (w *writer) base() (base reading, isConfirmed bool, err error) {
 	return base, true, err
 }
 
-// evaluate returns the results of the first jobs.
-func (w *writer) evaluate(batch *mvcc.Batch) ([]error, error) {
-	if batch.Head().Deletion != nil {
-		return nil, batch.ContinueDeletion()
+func (w *writer) newDraft(snapshot mvcc.Snapshot, base func() (reading, error)) *draft {
+	n := w.namespace
+	store := unchangedStore{n.ctx, n.records, base, n.values.get, w.beforeRead}
+	return &draft{Batch: mvcc.NewBatch(store, snapshot, n.config.QuotaBytes), store: store}
+}
+
+// discard lets the jobs of a draft, which may be nil, wait again.
+func (w *writer) discard(d *draft) {
+	if d != nil {
+		w.jobs = slices.Concat(d.jobs, w.jobs)
 	}
-	var results []error
+}
+
+// evaluate moves as many jobs into a draft as fit.
+func (w *writer) evaluate(d *draft) error {
 	for _, next := range w.jobs {
 		next.meter.Release()
 		w.running = next
-		err := batch.Apply(next.meter.Reserve, next.request)
+		err := d.Apply(next.meter.Reserve, next.request)
 		w.running = nil
-		if err == mvcc.ErrFull {
+		if d.isClosed = err == mvcc.ErrFull; d.isClosed {
 			break
 		}
 		// An error that is not meant for the client comes from the store, and concerns the whole batch.
 		if _, isForClient := status.FromError(err); !isForClient {
-			return nil, err
+			return err
 		}
-		next.isStaged = batch.Head().Deletion != nil
-		results = append(results, err)
+		next.isStaged = d.Head().Deletion != nil
+		d.jobs, d.results, w.jobs = append(d.jobs, next), append(d.results, err), w.jobs[1:]
 	}
-	return results, nil
+	return nil
 }
 
 // beforeRead keeps the turn during a long evaluation, and ends one whose caller has left. All other writes wait for it.
@@ -228,26 +218,69 @@ func (w *writer) beforeRead() error {
 	return status.FromContextError(w.running.ctx.Err()).Err()
 }
 
-// commit needs the token of the mirror.
-func (w *writer) commit(base reading, batch *mvcc.Batch) error {
-	n := w.namespace
-	writes := batch.Writes()
-	started := time.Now()
-	committed, err := n.records.commit(n.ctx, base, batch.Head(), append(writes, w.turn.removal()...), w.turn.query())
-	if err != errConflict {
-		n.config.OnCommit(time.Since(started), err)
+// settle gives the jobs of a draft their results, and returns the next draft, if it has one. With an error, it returns the draft itself if
+// that certainly had no effect.
+func (w *writer) settle(d *draft) (next *draft, err error) {
+	switch {
+	case d.IsDirty():
+		next, err = w.commit(d)
+	case !d.isConfirmed:
+		// Without a commit, the results are valid if a read since the arrival of the jobs has found the same head.
+		_, _, err = d.store.Read()
 	}
+	switch isUnknown := errors.Is(err, rushkv.ErrOutcomeUnknown); {
+	case err == nil:
+		if !d.IsDirty() {
+			d.succeed()
+		}
+		return next, nil
+	case isUnknown && len(d.jobs) > 0:
+		fail(d.jobs, err)
+		return nil, nil
+	case isUnknown:
+		// The commit was a step of a deletion, on which no waiting request has had an effect.
+		return nil, fmt.Errorf("%w: %v", rushkv.ErrUnavailable, err)
+	}
+	return d, err
+}
+
+// commit returns the draft that it has evaluated meanwhile, unless that can't follow at once.
+func (w *writer) commit(d *draft) (*draft, error) {
+	base, err := d.store.base()
 	if err != nil {
-		return err
+		return nil, err
 	}
-	w.turn.noteCommit(committed.Results)
-	// Watchers are about to ask for these.
-	for _, write := range writes {
-		if strings.HasPrefix(write.Key, layout.Values) && len(write.Value) > 0 {
-			n.values.cache.Set(write.Key, write.Value)
+	sent := w.namespace.launch(d, base, w.turn.removal(), w.turn.query())
+	// The commit removes the ticket, so the next draft must not renew it.
+	ticket := w.turn.suspend()
+	next := w.newDraft(mvcc.Snapshot{Head: sent.index.Head(), Index: sent.index}, sent.await)
+	isUsable := w.evaluateDuring(sent, next) == nil
+	if <-sent.landed; sent.err != nil {
+		w.turn.resume(ticket)
+	} else {
+		w.turn.noteCommit(sent.committed.Results)
+	}
+	if _, err := sent.await(); err != nil || !isUsable || len(next.jobs) == 0 || !w.turn.isUncontested() {
+		w.discard(next)
+		next = nil
+	}
+	return next, sent.err
+}
+
+// evaluateDuring gives up at a job with hints, because the next attempt reads those of all jobs together.
+func (w *writer) evaluateDuring(sent *flight, d *draft) error {
+	for hasLanded := false; ; {
+		if w.updateJobs(); slices.ContainsFunc(w.jobs, func(next *job) bool { return len(next.hints) > 0 }) {
+			return errNeedsRead
+		}
+		if err := w.evaluate(d); err != nil || d.isClosed || len(d.jobs) >= maxJobs || hasLanded {
+			return err
+		}
+		select {
+		case next := <-w.queue:
+			w.jobs = append(w.jobs, next)
+		case <-sent.landed:
+			hasLanded = true
 		}
 	}
-	n.mirror.publish(batch.Index(committed.Head), committed.etag)
-	n.follower.observe(committed.Head)
-	return nil
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -50,13 +51,13 @@ func (g *gateway) namespace(ctx context.Context) (*namespace.Namespace, error) {
 	return n, toStatus(err)
 }
 
-func read[Response any](ctx context.Context, g *gateway, request func(*mvcc.View) (*Response, error)) (*Response, error) {
+func read[Response any](ctx context.Context, g *gateway, hint *pb.RangeRequest, request func(*mvcc.View) (*Response, error)) (*Response, error) {
 	n, err := g.namespace(ctx)
 	if err != nil {
 		return nil, err
 	}
 	var response *Response
-	err = n.Read(ctx, meterOf(ctx), func(view *mvcc.View) (err error) {
+	err = n.Read(ctx, meterOf(ctx), hint, func(view *mvcc.View) (err error) {
 		response, err = request(view)
 		return err
 	})

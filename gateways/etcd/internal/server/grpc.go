@@ -30,6 +30,9 @@ const (
 	maxMessageBytes = 2 << 20
 	// freeBytes is the memory that a call can use whatever the others do.
 	freeBytes = 64 << 10
+	// A stream's window grows to the size of the message that is being read.
+	streamWindowBytes     = 64 << 10
+	connectionWindowBytes = 8 << 20
 )
 
 func (g *gateway) newGRPCServer(self *grpc.ClientConn) *grpc.Server {
@@ -40,6 +43,9 @@ func (g *gateway) newGRPCServer(self *grpc.ClientConn) *grpc.Server {
 		grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: time.Minute}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),
+		// With windows that adapt, gRPC would ping after most requests.
+		grpc.StaticStreamWindowSize(streamWindowBytes),
+		grpc.StaticConnWindowSize(connectionWindowBytes),
 		// A new goroutine for each call would have to grow its stack each time.
 		grpc.NumStreamWorkers(256),
 		grpc.UnaryInterceptor(g.interceptCall),

@@ -20,7 +20,7 @@ func (s kvService) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 	if err := mvcc.CheckRange(r); err != nil {
 		return nil, err
 	}
-	return read(ctx, s.gateway, func(view *mvcc.View) (*pb.RangeResponse, error) { return view.Range(r) })
+	return read(ctx, s.gateway, r, func(view *mvcc.View) (*pb.RangeResponse, error) { return view.Range(r) })
 }
 
 func (s kvService) RangeStream(r *pb.RangeRequest, stream pb.KV_RangeStreamServer) error {
@@ -40,7 +40,7 @@ func (s kvService) RangeStream(r *pb.RangeRequest, stream pb.KV_RangeStreamServe
 		s.identify(response.Header)
 		return stream.Send(&pb.RangeStreamResponse{RangeResponse: response})
 	}
-	return toStatus(n.Read(stream.Context(), meter, func(view *mvcc.View) error {
+	return toStatus(n.Read(stream.Context(), meter, r, func(view *mvcc.View) error {
 		// A stream can't start again.
 		if hasSent {
 			return rpctypes.ErrGRPCCompacted
@@ -68,7 +68,7 @@ func (s kvService) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, 
 		return nil, err
 	}
 	if mvcc.IsReadOnly(r) {
-		return read(ctx, s.gateway, func(view *mvcc.View) (*pb.TxnResponse, error) { return view.ReadTxn(r) })
+		return read(ctx, s.gateway, nil, func(view *mvcc.View) (*pb.TxnResponse, error) { return view.ReadTxn(r) })
 	}
 	return write(ctx, s.gateway, mvcc.TxnHints(r), func(batch *mvcc.Batch) (*pb.TxnResponse, error) { return batch.Txn(r) })
 }

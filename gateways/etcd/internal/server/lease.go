@@ -52,7 +52,7 @@ func (s leaseService) LeaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLive
 }
 
 func (s leaseService) LeaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest) (*pb.LeaseLeasesResponse, error) {
-	return read(ctx, s.gateway, (*mvcc.View).Leases)
+	return read(ctx, s.gateway, nil, (*mvcc.View).Leases)
 }
 
 // renewal is valid once done is closed.

@@ -100,7 +100,7 @@ func (s maintenanceService) Defragment(ctx context.Context, _ *pb.DefragmentRequ
 
 // HashKV covers the keys at one revision, without their history. It is the same on all gateways, but not that of an etcd.
 func (s maintenanceService) HashKV(ctx context.Context, r *pb.HashKVRequest) (*pb.HashKVResponse, error) {
-	return read(ctx, s.gateway, func(view *mvcc.View) (*pb.HashKVResponse, error) { return view.Hash(r.Revision, meterOf(ctx).Release) })
+	return read(ctx, s.gateway, nil, func(view *mvcc.View) (*pb.HashKVResponse, error) { return view.Hash(r.Revision, meterOf(ctx).Release) })
 }
 
 func (s maintenanceService) Hash(ctx context.Context, _ *pb.HashRequest) (*pb.HashResponse, error) {
