@@ -241,7 +241,7 @@ func (e endpoint) etcdctl(ctx context.Context, words ...string) *exec.Cmd {
 func (e endpoint) listedCommands(parent ...string) (commands []string) {
 	help := string(rig.Must(e.etcdctl(e.ctx, append(parent, "--help")...).CombinedOutput()))
 	help, _, _ = strings.Cut(help, "Flags:")
-	_, help, _ = strings.Cut(help, "ommands:")
+	_, help, _ = strings.Cut(help, "Usage:")
 	for _, found := range regexp.MustCompile(`(?m)^  ([a-z-]+) +[A-Z]`).FindAllStringSubmatch(help, -1) {
 		commands = append(commands, e.listedCommands(append(slices.Clone(parent), found[1])...)...)
 	}

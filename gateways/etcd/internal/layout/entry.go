@@ -94,14 +94,14 @@ func cutEntry(data []byte) (entry Entry, rest []byte, err error) {
 	return entry, rest, nil
 }
 
-// Change is a record of the log.
+// Change is what the log has for each write of a key.
 type Change struct {
 	Key string
 	Entry
 	// Replaced is the zero value if the key did not exist before.
 	Replaced Entry
-	// These are not encoded. They are set by [DecodePack].
-	IsPacked, EndsPack bool
+	// These are not encoded. They are set by [DecodePack] and [DecodeRun].
+	IsPacked, EndsRecord bool
 }
 
 // Encode returns the value of the record.

@@ -5,12 +5,9 @@ import (
 	"fmt"
 )
 
-// A namespace gets the second layout with its first pack. That is all the migration it needs, and until then, gateways that know no packs
-// can serve beside the others.
-const (
-	withoutPacks = 1
-	WithPacks    = 2
-)
+// Current is the number of the layout that this package defines. The first one is the same without packs and runs, so its migration only
+// raises the number. Until then, gateways that know no other can serve beside this one.
+const Current = 2
 
 // Head is the record that each commit writes, on the condition that it is unchanged.
 type Head struct {
@@ -52,7 +49,7 @@ type Deletion struct {
 
 // NewHead returns the head of an empty namespace.
 func NewHead(clusterID string) Head {
-	return Head{Layout: withoutPacks, Revision: 1, Compacted: -1, ClusterID: clusterID}
+	return Head{Layout: Current, Revision: 1, Compacted: -1, ClusterID: clusterID}
 }
 
 // LogEnd returns the position after all changes, including those of the deletion.
@@ -82,8 +79,8 @@ func DecodeHead(data []byte) (Head, error) {
 	if err := json.Unmarshal(data, &head); err != nil {
 		return Head{}, fmt.Errorf("the head is malformed: %w", err)
 	}
-	if head.Layout != withoutPacks && head.Layout != WithPacks {
-		return Head{}, fmt.Errorf("the namespace has layout %d, but this program knows only up to %d; upgrade it", head.Layout, WithPacks)
+	if head.Layout < 1 || head.Layout > Current {
+		return Head{}, fmt.Errorf("the namespace has layout %d, but this program knows only up to %d; upgrade it", head.Layout, Current)
 	}
 	return head, nil
 }

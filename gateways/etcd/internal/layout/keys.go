@@ -3,7 +3,7 @@
 //	h                      the head
 //	k KEY                  the newest entry of a key, which may be a tombstone
 //	v LENGTH KEY ENTRY N   part N of the value of an entry; it never changes
-//	r POSITION             a change, for watches and sweeps
+//	r POSITION             a change, or a run of changes, for watches and sweeps
 //	d POSITION             a pack, which stands for the records of many deleted keys
 //	l LEASE                the granted time to live
 //	a LEASE KEY            an attachment

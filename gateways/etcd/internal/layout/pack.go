@@ -20,12 +20,19 @@ func PackKey(last Position) string {
 
 // AppendToPack adds the deletion that follows the last one of a pack.
 func AppendToPack(pack []byte, change Change) []byte {
-	data := change.Encode()
-	return append(binary.AppendUvarint(pack, uint64(len(data))), data...)
+	return appendEncoded(pack, change.Encode())
+}
+
+func appendEncoded(list, change []byte) []byte {
+	return append(binary.AppendUvarint(list, uint64(len(change))), change...)
 }
 
 // DecodePack returns at least one change.
 func DecodePack(pack []byte) ([]Change, error) {
+	return decodeList(pack, true)
+}
+
+func decodeList(pack []byte, isPacked bool) ([]Change, error) {
 	var changes []Change
 	for {
 		length, start := binary.Uvarint(pack)
@@ -37,9 +44,9 @@ func DecodePack(pack []byte) ([]Change, error) {
 			return nil, err
 		}
 		pack = pack[start:][length:]
-		change.IsPacked, change.EndsPack = true, len(pack) == 0
+		change.IsPacked, change.EndsRecord = isPacked, len(pack) == 0
 		changes = append(changes, change)
-		if change.EndsPack {
+		if change.EndsRecord {
 			return changes, nil
 		}
 	}
@@ -73,8 +80,11 @@ type Tally struct {
 
 // Add takes the records of the [Counted] kinds, in the order of their keys.
 func (t *Tally) Add(key string, value []byte) error {
-	if key[:1] == Packs {
-		return t.addPack(value)
+	switch key[:1] {
+	case Packs:
+		return t.addChanges(DecodePack(value))
+	case Log:
+		return t.addChanges(DecodeRun(value))
 	}
 	t.Bytes += SizeOf(key, len(value))
 	if change, isPacked := t.packed[key]; isPacked && string(value) == string(change.Replaced.Encode()) {
@@ -83,14 +93,16 @@ func (t *Tally) Add(key string, value []byte) error {
 	return nil
 }
 
-func (t *Tally) addPack(pack []byte) error {
+func (t *Tally) addChanges(changes []Change, err error) error {
 	if t.packed == nil {
 		t.packed = map[string]Change{}
 	}
-	changes, err := DecodePack(pack)
 	for _, change := range changes {
-		if change.Compare(t.Swept) >= 0 {
-			t.Bytes += change.LogBytes()
+		if change.Compare(t.Swept) < 0 {
+			continue
+		}
+		t.Bytes += change.LogBytes()
+		if change.IsPacked {
 			t.packed[EntryKey(change.Key)] = change
 		}
 	}

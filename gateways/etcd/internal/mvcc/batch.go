@@ -2,8 +2,8 @@ package mvcc
 
 import (
 	"errors"
-	"maps"
 	"slices"
+	"strings"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
@@ -79,7 +79,38 @@ func (b *Batch) IsDirty() bool {
 
 // Writes returns the changed records, without the head.
 func (b *Batch) Writes() []Write {
-	return slices.Collect(maps.Values(b.pending))
+	writes := make([]Write, 0, len(b.pending))
+	var changes []Write
+	for key, write := range b.pending {
+		if key[:1] == layout.Log && !write.IsDelete && b.mayJoin() {
+			changes = append(changes, write)
+		} else {
+			writes = append(writes, write)
+		}
+	}
+	slices.SortFunc(changes, func(a, b Write) int { return strings.Compare(a.Key, b.Key) })
+	var run [][]byte
+	bytes := 0
+	for at, change := range changes {
+		run = append(run, change.Value)
+		bytes += len(change.Value)
+		if at+1 == len(changes) || len(run) == layout.RunChanges || bytes+len(changes[at+1].Value) > layout.RunBytes {
+			writes = append(writes, Write{Record: Record{Key: change.Key, Value: layout.EncodeRun(run)}})
+			run, bytes = nil, 0
+		}
+	}
+	return writes
+}
+
+// mayJoin reports whether the layout has packs and runs.
+func (b *Batch) mayJoin() bool {
+	return b.head.Layout == layout.Current
+}
+
+// Migrate gives the namespace the current layout, which earlier gateways refuse.
+func (b *Batch) Migrate() error {
+	b.head.Layout = layout.Current
+	return nil
 }
 
 // Apply evaluates one request, which calls one of the methods that write. If it fails, it leaves no trace. While the head has a deletion,

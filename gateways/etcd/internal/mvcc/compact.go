@@ -75,13 +75,13 @@ func (b *Batch) sweepLog(end layout.Position) error {
 }
 
 func (b *Batch) sweep(change layout.Change) {
-	if change.IsPacked {
-		b.head.Bytes -= change.LogBytes()
-	} else {
-		b.remove(layout.LogKey(change.Position), len(change.Encode()))
-	}
-	if change.EndsPack {
-		b.write(Write{Record: Record{Key: layout.PackKey(change.Position)}, IsDelete: true})
+	b.head.Bytes -= change.LogBytes()
+	if change.EndsRecord {
+		key := layout.LogKey(change.Position)
+		if change.IsPacked {
+			key = layout.PackKey(change.Position)
+		}
+		b.write(Write{Record: Record{Key: key}, IsDelete: true})
 	}
 	wasFreed := change.Compare(b.head.Freed) < 0
 	if wasFreed {

@@ -73,13 +73,12 @@ func (b *Batch) findDeleted(r *pb.DeleteRangeRequest, limit int64) (*pb.DeleteRa
 }
 
 func (b *Batch) deleteAll(items []item) {
-	if len(items) <= plainKeys {
+	if len(items) <= plainKeys || !b.mayJoin() {
 		for _, old := range items {
 			b.change(old, layout.Entry{}, nil)
 		}
 		return
 	}
-	b.head.Layout = layout.WithPacks
 	var pack []byte
 	for at, old := range items {
 		change := b.advance(old, layout.Entry{}, true)
@@ -129,7 +128,7 @@ func (b *Batch) nextDeleted(deletion layout.Deletion) (items []item, hasMore boo
 			leased++
 			bytes += writeOverhead + len(next.key)
 		}
-		return leased == stepLeasedKeys || bytes >= stepBytes
+		return leased == stepLeasedKeys || bytes >= stepBytes || len(items) == plainKeys && !b.mayJoin()
 	}
 	if deletion.Lease == 0 {
 		for next := range b.index.existing(Span{string(deletion.Start), string(deletion.End)}) {

@@ -30,6 +30,22 @@ func (x *Index) ValueHints(r *pb.RangeRequest) []layout.Part {
 	return layout.Parts(last.key, last.Entry)
 }
 
+// NextPage returns the parts that the page after a response will probably need, up to a size. A client that names a revision and a limit is
+// in the middle of a list.
+func (x *Index) NextPage(r *pb.RangeRequest, response *pb.RangeResponse, maxBytes int) (parts []layout.Part) {
+	if !response.More || r.Revision <= 0 || r.KeysOnly || !isInKeyOrder(r) || len(response.Kvs) < 2 {
+		return nil
+	}
+	last := response.Kvs[len(response.Kvs)-1]
+	for next := range x.existing(Span{after(string(last.Key)), SpanOf(r.Key, r.RangeEnd).End}) {
+		if maxBytes -= next.ValueBytes; maxBytes < 0 || len(parts) >= len(response.Kvs) {
+			break
+		}
+		parts = append(parts, layout.Parts(next.key, next.Entry)...)
+	}
+	return parts
+}
+
 // maxHintedBytes is low, because a large value would delay the reads that share its call.
 const maxHintedBytes = 16 << 10
 

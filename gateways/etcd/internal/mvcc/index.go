@@ -100,7 +100,7 @@ func eachRecord(store Store, kind string, limit int, visit func(Record) error) e
 func (x *Index) Follow(store Store) (*Index, error) {
 	next := x.clone()
 	for from := x.head.LogEnd(); ; {
-		page, err := readLog(store, from, logPageChanges, nil)
+		page, err := readLog(store, from, logPageRuns, nil)
 		if err != nil {
 			return nil, err
 		}

@@ -105,7 +105,16 @@ func (h *bulk) step() {
 func TestEachWayToAnIndexAgreesWithTheHistory(t *testing.T) {
 	h := &bulk{newMemory(t), rand.New(rand.NewPCG(2, 2)), map[int64]map[string]string{1: {}}}
 	follower := h.index
+	h.head.Layout = 1
 	for round := range 60 {
+		if round == 10 {
+			for key, value := range h.records {
+				if change, _ := layout.DecodeChange(value); key[:1] == layout.Packs || key[:1] == layout.Log && layout.LogKey(change.Position) != key {
+					t.Fatalf("the first layout has no record %q", key)
+				}
+			}
+			h.apply((*Batch).Migrate)
+		}
 		h.step()
 		next, err := follower.Follow(h)
 		for loads := round%5 == 0; loads || err == ErrOvertaken; loads = false {
@@ -133,9 +142,6 @@ func TestEachWayToAnIndexAgreesWithTheHistory(t *testing.T) {
 		if got, want := h.index.count(span), len(slices.Collect(h.index.existing(span))); got != int64(want) {
 			t.Fatalf("%v has %d keys, but counts %d", span, want, got)
 		}
-	}
-	if h.head.Layout != layout.WithPacks {
-		t.Error("no pack was written")
 	}
 
 	h.apply(deleteRange("k", numbered(250)))

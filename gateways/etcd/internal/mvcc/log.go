@@ -8,8 +8,8 @@ import (
 	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
 )
 
-// logPageChanges leaves room for other queries in the same read.
-const logPageChanges = 700
+// logPageRuns leaves room for other queries in the same read.
+const logPageRuns = 400
 
 // logPage has consecutive changes. It is only empty if it is the last one.
 type logPage struct {
@@ -19,7 +19,7 @@ type logPage struct {
 	isLast bool
 }
 
-// readLog returns up to limit single changes and one pack. If it is for a batch, that adds its own writes.
+// readLog returns the changes of up to limit runs and one pack. If it is for a batch, that adds its own writes.
 func readLog(store Store, from layout.Position, limit int, batch *Batch) (logPage, error) {
 	queries := []Query{
 		{Start: layout.LogKey(from), End: layout.End(layout.Log), Limit: limit},
@@ -32,28 +32,31 @@ func readLog(store Store, from layout.Position, limit int, batch *Batch) (logPag
 	if head.Swept.Compare(from) > 0 {
 		return logPage{}, ErrOvertaken
 	}
-	singles, packs := results[0], results[1]
+	runs, packs := results[0], results[1]
 	if batch != nil {
 		// The changes of a batch come after all stored ones.
-		singles = batch.withPending(singles, queries[0].Start, queries[0].End)
+		runs = batch.withPending(runs, queries[0].Start, queries[0].End)
 		packs = batch.withPending(packs, queries[1].Start, queries[1].End)
 	}
 
-	changes := make([]layout.Change, min(len(singles), limit))
-	for at := range changes {
-		if changes[at], err = layout.DecodeChange(singles[at].Value); err != nil {
+	var changes []layout.Change
+	for _, record := range runs[:min(len(runs), limit)] {
+		run, err := layout.DecodeRun(record.Value)
+		if err != nil {
 			return logPage{}, corrupt(err)
 		}
+		changes = append(changes, run[countBefore(run, from):]...)
 	}
+	hasAllRuns := len(runs) < limit
 	if len(packs) == 0 {
-		return logPage{head, changes, len(changes) < limit}, nil
+		return logPage{head, changes, hasAllRuns}, nil
 	}
 	packed, err := layout.DecodePack(packs[0].Value)
 	if err != nil {
 		return logPage{}, corrupt(err)
 	}
-	if changes = changes[:countBefore(changes, packed[0].Position)]; len(changes) < limit {
-		changes = append(changes, packed[countBefore(packed, from):]...)
+	if count := countBefore(changes, packed[0].Position); hasAllRuns || count < len(changes) {
+		changes = append(changes[:count], packed[countBefore(packed, from):]...)
 	}
 	return logPage{head, changes, false}, nil
 }
@@ -74,7 +77,7 @@ func (p logPage) before(end layout.Position) ([]layout.Change, layout.Position) 
 
 // Changes returns the next page of the log up to a committed revision, and the position after it.
 func (v *View) Changes(from layout.Position, upTo int64) ([]layout.Change, layout.Position, error) {
-	page, err := readLog(v.store, from, logPageChanges, nil)
+	page, err := readLog(v.store, from, logPageRuns, nil)
 	if err != nil {
 		return nil, from, err
 	}

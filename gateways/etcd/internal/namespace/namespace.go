@@ -59,14 +59,15 @@ type Namespace struct {
 	end   context.CancelCauseFunc
 	tasks sync.WaitGroup
 
-	follower *follower
-	mirror   mirror
-	reads    *batcher[[]mvcc.Query, pointResult]
-	values   *values
-	counts   counts
-	log      *logCache
-	writer   *writer
-	hub      *watch.Hub
+	follower     *follower
+	mirror       mirror
+	reads        *batcher[[]mvcc.Query, pointResult]
+	values       *values
+	counts       counts
+	log          *logCache
+	writer       *writer
+	readingAhead sync.Mutex
+	hub          *watch.Hub
 	// mayHaveLeases is only false if there was none when it was last checked, and no timer has been written since.
 	mayHaveLeases atomic.Bool
 }
@@ -111,6 +112,7 @@ func open(ctx context.Context, client *rushkv.Client, config Config, seen int64)
 	n.repeat("showing that leases can be renewed", n.showService)
 	n.repeat("revoking expired leases", n.expireLeases)
 	n.repeat("freeing compacted revisions", n.sweepLater)
+	n.repeat("migrating the namespace", n.migrate)
 	n.repeat("announcing the gateway", n.announce)
 	return n, nil
 }

@@ -58,6 +58,23 @@ func (n *Namespace) refreshIndex(ctx context.Context, parts ...layout.Part) (*mv
 	return n.indexSince(ctx, outputs[0].head.Version)
 }
 
+// ReadAhead fetches the values for the page after a response, while the client reads that. It does so for one list at a time.
+func (n *Namespace) ReadAhead(r *pb.RangeRequest, response *pb.RangeResponse) {
+	if !response.More || !n.readingAhead.TryLock() {
+		return
+	}
+	parts := n.mirror.current.Load().index.NextPage(r, response, maxFetchWeight)
+	if len(parts) == 0 {
+		n.readingAhead.Unlock()
+		return
+	}
+	go func() {
+		defer n.readingAhead.Unlock()
+		// The next page meets the same error.
+		_, _ = n.values.get(n.ctx, parts)
+	}()
+}
+
 // Keys returns the number of keys at a recent revision.
 func (n *Namespace) Keys() int {
 	return n.mirror.current.Load().index.Keys()

@@ -20,7 +20,11 @@ func (s kvService) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 	if err := mvcc.CheckRange(r); err != nil {
 		return nil, err
 	}
-	return read(ctx, s.gateway, r, func(view *mvcc.View) (*pb.RangeResponse, error) { return view.Range(r) })
+	response, err := read(ctx, s.gateway, r, func(view *mvcc.View) (*pb.RangeResponse, error) { return view.Range(r) })
+	if n, closed := s.supervisor.Current(); err == nil && closed == nil {
+		n.ReadAhead(r, response)
+	}
+	return response, err
 }
 
 func (s kvService) RangeStream(r *pb.RangeRequest, stream pb.KV_RangeStreamServer) error {

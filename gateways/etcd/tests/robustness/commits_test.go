@@ -63,14 +63,17 @@ func (c *commits) add(key string, value []byte) {
 		}
 		c.revision = head.Revision
 	case layout.Log:
-		change := rig.Must(layout.DecodeChange(value))
-		c.changes[change.Revision] = append(c.changes[change.Revision], change)
+		c.addChanges(rig.Must(layout.DecodeRun(value)))
 	case layout.Packs:
-		for _, change := range rig.Must(layout.DecodePack(value)) {
-			c.changes[change.Revision] = append(c.changes[change.Revision], change)
-		}
+		c.addChanges(rig.Must(layout.DecodePack(value)))
 	case layout.Values:
 		c.values[key] = string(value)
+	}
+}
+
+func (c *commits) addChanges(changes []layout.Change) {
+	for _, change := range changes {
+		c.changes[change.Revision] = append(c.changes[change.Revision], change)
 	}
 }
 
