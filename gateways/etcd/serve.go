@@ -41,6 +41,7 @@ func serve(ctx context.Context, settings *config.Config, client *rushkv.Client) 
 	if err != nil {
 		return err
 	}
+	go paceCollector(ctx)
 	memory := budget.New()
 	metrics := server.NewMetrics(settings.Namespace)
 

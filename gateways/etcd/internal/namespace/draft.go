@@ -37,9 +37,9 @@ type flight struct {
 	err       error
 }
 
-// launch starts to commit a draft, with further writes, and a query. If that succeeds, it ends the jobs, because the writer may be busy
+// launch starts to commit a draft, with further writes, and queries. If that succeeds, it ends the jobs, because the writer may be busy
 // with a long one.
-func (n *Namespace) launch(d *draft, base reading, more []mvcc.Write, query mvcc.Query) *flight {
+func (n *Namespace) launch(d *draft, base reading, more []mvcc.Write, queries []mvcc.Query) *flight {
 	head := d.Head()
 	head.Version = base.version + 1
 	f := &flight{index: d.Index(head), landed: make(chan struct{})}
@@ -48,7 +48,7 @@ func (n *Namespace) launch(d *draft, base reading, more []mvcc.Write, query mvcc
 		f.err = n.mirror.advance(func() (err error) {
 			writes := d.Writes()
 			started := time.Now()
-			f.committed, err = n.records.commit(n.ctx, base, head, append(writes, more...), query)
+			f.committed, err = n.records.commit(n.ctx, base, head, append(writes, more...), queries...)
 			if err != errConflict {
 				n.config.OnCommit(time.Since(started), err)
 			}

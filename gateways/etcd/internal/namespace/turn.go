@@ -17,6 +17,8 @@ const (
 	ticketWindow = 64
 	// turnPause is the time between two looks at the tickets.
 	turnPause = 2 * time.Millisecond
+	// lookInterval is the time between two looks of a writer that has found no ticket.
+	lookInterval = 20 * time.Millisecond
 )
 
 // turn keeps a gateway from starving, which would otherwise happen to the one that is farthest from the leader. A writer that keeps
@@ -29,6 +31,7 @@ type turn struct {
 	conflicts int
 	// isContested says whether the last look has found a ticket.
 	isContested bool
+	lookedAt    time.Time
 
 	// ticket is the key of this gateway's ticket, or empty.
 	ticket    string
@@ -44,6 +47,14 @@ func (t *turn) query() mvcc.Query {
 	head, _ := t.namespace.Head()
 	oldest := max(head.Version, ticketWindow) - ticketWindow
 	return mvcc.Query{Start: layout.TicketKey(oldest, ""), End: layout.End(layout.Tickets), Limit: 1}
+}
+
+// lookIfDue returns the queries for a commit.
+func (t *turn) lookIfDue() []mvcc.Query {
+	if !t.isContested && time.Since(t.lookedAt) < lookInterval {
+		return nil
+	}
+	return []mvcc.Query{t.query()}
 }
 
 // isUncontested reports whether a batch can be committed without a look at the tickets.
@@ -111,9 +122,11 @@ func (t *turn) resume(ticket string) {
 	t.ticket = ticket
 }
 
-// noteCommit takes the results of the query in the commit, which may have been lost.
+// noteCommit takes the results of the queries in the commit, if it has any.
 func (t *turn) noteCommit(results [][]mvcc.Record) {
-	t.isContested = len(results) == 0 || len(results[0]) > 0
+	if len(results) > 0 {
+		t.isContested, t.lookedAt = len(results[0]) > 0, time.Now()
+	}
 	t.conflicts = 0
 	t.ticket = ""
 }

@@ -250,7 +250,7 @@ func (w *writer) commit(d *draft) (*draft, error) {
 	if err != nil {
 		return nil, err
 	}
-	sent := w.namespace.launch(d, base, w.turn.removal(), w.turn.query())
+	sent := w.namespace.launch(d, base, w.turn.removal(), w.turn.lookIfDue())
 	// The commit removes the ticket, so the next draft must not renew it.
 	ticket := w.turn.suspend()
 	next := w.newDraft(mvcc.Snapshot{Head: sent.index.Head(), Index: sent.index}, sent.await)
