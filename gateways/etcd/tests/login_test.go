@@ -10,7 +10,9 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -21,27 +23,36 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc/metadata"
 
-	"github.com/rushkv/rushkv/clients/go/rushkvtest"
-
 	"github.com/rushkv/rushkv/gateways/etcd/tests/rig"
 )
 
 // securedNode has users.
 type securedNode struct {
-	t       *testing.T
-	address string
-	secret  string
+	*rig.Server
+	t      *testing.T
+	secret string
 }
 
 func startSecured(t *testing.T) securedNode {
 	n := securedNode{t: t, secret: filepath.Join(t.TempDir(), "secret")}
 	require.NoError(t, exec.Command(rig.Program(t, "RUSHKV_BIN")+"/rushkvctl", "secret", "generate", n.secret).Run())
-	n.address = rushkvtest.Start(t, "cluster.partitions=1", "security.secret_file="+n.secret)
+	address := rig.FreeAddress()
+	host, port, _ := net.SplitHostPort(address)
+	// The path of t.TempDir can be too long for the node's socket.
+	dir := rig.Must(os.MkdirTemp("", "rushkv-"))
+	t.Cleanup(func() { os.RemoveAll(dir) })
+	n.Server = rig.Start(t, address, rig.Program(t, "RUSHKV_BIN")+"/rushkv", "--config=/dev/null", "--id=test", "--addr="+host, "--port="+port,
+		"--data="+dir+"/data", "--set=metrics.addr=off", "--set=cluster.partitions=1", "--set=security.secret_file="+n.secret)
+	rig.Await(t, "the node serves", func() bool { return n.command("user", "list").Run() == nil })
 	return n
 }
 
+func (n securedNode) command(words ...string) *exec.Cmd {
+	return exec.Command(rig.Program(n.t, "RUSHKV_BIN")+"/rushkvctl", append(words, "-s", n.Address, "--secret-file", n.secret, "-ojson", "--timeout=1m")...)
+}
+
 func (n securedNode) ctl(words ...string) []byte {
-	command := exec.Command(rig.Program(n.t, "RUSHKV_BIN")+"/rushkvctl", append(words, "-s", n.address, "--secret-file", n.secret, "-ojson")...)
+	command := n.command(words...)
 	command.Stderr = os.Stderr
 	return rig.Must(command.Output())
 }
@@ -91,6 +102,10 @@ func TestALoginNeedsRightsAndEndsWithThem(t *testing.T) {
 	require.ErrorIs(t, errOf(logIn(t, "app", reader.Token, nil, closed)), rpctypes.ErrAuthFailed)
 	require.ErrorIs(t, errOf(logIn(t, "stranger", stranger.Token, nil, closed)), rpctypes.ErrPermissionDenied)
 
+	var partial struct{ Token string }
+	require.NoError(t, json.Unmarshal(node.ctl("user", "add", "partial", "--allow", "read "+prefix+"*", "--allow", "write "+prefix+"h*"), &partial))
+	require.ErrorIs(t, errOf(rig.Must(logIn(t, "partial", partial.Token, nil, closed)).Put(ctx, "k", "")), rpctypes.ErrPermissionDenied)
+
 	reading := rig.Must(logIn(t, "reader", reader.Token, nil, open, closed))
 	writing := rig.Must(logIn(t, "app", app.Token, nil, open, closed))
 	for range 4 {
@@ -117,6 +132,22 @@ func TestALoginNeedsRightsAndEndsWithThem(t *testing.T) {
 		return errOf(writing.Get(ctx, "k")) != nil && errOf(writing.Get(ctx, "k")) != nil
 	})
 	require.NoError(t, errOf(reading.Get(ctx, "k")))
+}
+
+func TestALoginKeepsItsWatchesThroughAnOutage(t *testing.T) {
+	t.Parallel()
+	ctx, node := rig.Context(t), startSecured(t)
+	gateway := node.gateway("gateway", plain)
+	client := rig.Must(logIn(t, "app", node.addUser("app", "read,write "+prefix+"*").Token, nil, gateway))
+	watch := client.Watch(ctx, "k", clientv3.WithCreatedNotify())
+	next(t, watch)
+
+	// The checks of the session and of a new login would each have failed by then.
+	node.Signal(syscall.SIGSTOP)
+	time.Sleep(13 * time.Second)
+	node.Signal(syscall.SIGCONT)
+	rig.Await(t, "a put succeeds", func() bool { return errOf(client.Put(ctx, "k", "")) == nil })
+	require.NotEmpty(t, next(t, watch).Events)
 }
 
 func TestALoginWorksInJSONAndNoHeaderReplacesIt(t *testing.T) {

@@ -106,8 +106,8 @@ func IsLocalURL(text string) bool {
 	return localName.MatchString(address.Hostname())
 }
 
-// localName has the names that resolvers and the usual hosts files give to loopback addresses.
-var localName = regexp.MustCompile(`(?i)^((.*\.)?localhost[46]?(\.localdomain[46]?)?|ip6-localhost|ip6-loopback)\.?$`)
+// localName has the names that resolvers and the usual hosts files give to loopback addresses, and their short forms.
+var localName = regexp.MustCompile(`(?i)^((.*\.)?localhost[46]?(\.localdomain[46]?)?|ip6-localhost|ip6-loopback|127(\.\d+){0,2}|0)\.?$`)
 
 // Retention returns what automatic compaction keeps. At most one result is not 0.
 func (c *Config) Retention() (keptTime time.Duration, keptRevisions int64, err error) {

@@ -4,6 +4,7 @@
 package login
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -47,7 +48,7 @@ type Logins struct {
 // Session is shared by all calls with one token.
 type Session struct {
 	rights
-	// Context ends when the rights have changed, or the cluster can't confirm them. Its cause says why.
+	// Context ends when the rights have changed, or the cluster serves but does not confirm them. Its cause says why.
 	Context context.Context
 
 	// The lock of the logins protects these.
@@ -80,20 +81,23 @@ func (l *Logins) AreEnabled(ctx context.Context) (bool, error) {
 
 // Authenticate returns the token for a client's calls. It contains the password, so that each gateway can check it.
 func (l *Logins) Authenticate(ctx context.Context, user, password string) (string, error) {
-	if areEnabled, err := l.AreEnabled(ctx); err != nil {
-		return "", err
-	} else if !areEnabled {
-		return "", rpctypes.ErrGRPCAuthNotEnabled
-	}
 	token := tokenPrefix + strings.TrimSpace(password)
 	session, release, err := l.Use(ctx, token)
 	if err == nil {
-		release()
+		defer release()
+		if session.User != user {
+			return "", rpctypes.ErrGRPCAuthFailed
+		}
+		return token, nil
 	}
-	if err == rpctypes.ErrGRPCInvalidAuthToken || err == nil && session.User != user {
-		return "", rpctypes.ErrGRPCAuthFailed
+	if err != rpctypes.ErrGRPCInvalidAuthToken {
+		return "", err
 	}
-	return token, err
+	areEnabled, err := l.AreEnabled(ctx)
+	if err == nil && !areEnabled {
+		err = rpctypes.ErrGRPCAuthNotEnabled
+	}
+	return "", cmp.Or(err, rpctypes.ErrGRPCAuthFailed)
 }
 
 // IsToken reports whether a text has the form of a result of [Logins.Authenticate].
@@ -172,8 +176,13 @@ func (l *Logins) supervise(hash [sha256.Size]byte, session *Session, client *rus
 	for {
 		time.Sleep(checkInterval)
 		granted, err := l.check(client)
-		if err == nil && granted != session.rights {
-			// Clients resume their streams after this one, and then get the new rights.
+		switch {
+		case err == rpctypes.ErrGRPCInvalidAuthToken || err == rpctypes.ErrGRPCPermissionDenied:
+		case err != nil && l.ctx.Err() == nil && l.isInOutage():
+			// A client could not log in again, and would give up its watches. It can't read or write anything meanwhile.
+			err = nil
+		case err != nil || granted != session.rights:
+			// Clients resume their streams after this one, and are then checked again.
 			err = rpctypes.ErrGRPCTimeout
 		}
 		l.mu.Lock()
@@ -188,6 +197,12 @@ func (l *Logins) supervise(hash [sha256.Size]byte, session *Session, client *rus
 	}
 }
 
+// isInOutage reports whether the gateway itself can't read the namespace.
+func (l *Logins) isInOutage() bool {
+	_, err := l.own.Get(l.ctx, l.prefix+layout.HeadKey)
+	return errors.Is(err, rushkv.ErrUnavailable)
+}
+
 // check leaves the meaning of rules to the cluster, which refuses a transaction for its operations, even if its conditions can't hold.
 func (l *Logins) check(client *rushkv.Client) (rights, error) {
 	identity, err := client.Identify(l.ctx)
@@ -198,7 +213,8 @@ func (l *Logins) check(client *rushkv.Client) (rights, error) {
 	}
 	head := l.prefix + layout.HeadKey
 	never := client.Txn(l.ctx).If(rushkv.Exists(head), rushkv.Absent(head)).Then(rushkv.OpScan(rushkv.Prefix(l.prefix)))
-	_, err = never.Then(rushkv.OpDelete(head)).Commit()
+	// No rule for a part of the namespace covers both keys.
+	_, err = never.Then(rushkv.OpDelete(l.prefix), rushkv.OpDelete(head)).Commit()
 	mayWrite := err == nil
 	if errors.Is(err, rushkv.ErrAccessDenied) {
 		_, err = never.Commit()

@@ -15,7 +15,7 @@ import (
 const (
 	// restartedTimers is the number that one step restarts.
 	restartedTimers = 500
-	// stepTTL is how long the record outlasts a step, without other gateways.
+	// stepTTL is how long the record outlasts a step that is not the last, without other gateways.
 	stepTTL = 3 * time.Second
 )
 
@@ -28,8 +28,9 @@ func (v *View) hasGaplessService() (bool, error) {
 	return record != nil && len(record.Value) == 0, err
 }
 
-// RestartTimers takes one step to give each lease its whole time again, if there has been an outage.
-func (b *Batch) RestartTimers() (isDone bool, err error) {
+// RestartTimers takes one step to give each lease its whole time again, if there has been an outage. After the last step, the record of the
+// service lasts for serviceTTL.
+func (b *Batch) RestartTimers(serviceTTL time.Duration) (isDone bool, err error) {
 	record, err := b.get(b.Revision(), layout.ServiceKey)
 	if err != nil || record != nil && len(record.Value) == 0 {
 		return err == nil, err
@@ -53,6 +54,7 @@ func (b *Batch) RestartTimers() (isDone bool, err error) {
 	if len(leases) >= restartedTimers {
 		leases = leases[:restartedTimers]
 		rest = after(leases[restartedTimers-1].Key)
+		serviceTTL = max(serviceTTL, stepTTL)
 	}
 	for _, next := range leases {
 		lease, err := layout.LeaseOf(next.Key)
@@ -65,7 +67,7 @@ func (b *Batch) RestartTimers() (isDone bool, err error) {
 		}
 		b.startTimer(lease, ttl)
 	}
-	b.write(Write{Record: Record{Key: layout.ServiceKey, Value: []byte(rest), TTL: stepTTL}})
+	b.write(Write{Record: Record{Key: layout.ServiceKey, Value: []byte(rest), TTL: serviceTTL}})
 	return rest == "", nil
 }
 

@@ -28,7 +28,7 @@ func TestNoLeaseRunsOutBeforeAllTimersAreRestarted(t *testing.T) {
 			t.Fatalf("during the restart, an expiry has returned %v, or a renewal has failed", err)
 		}
 		m.apply(func(b *Batch) (err error) {
-			isDone, err = b.RestartTimers()
+			isDone, err = b.RestartTimers(time.Second)
 			return err
 		})
 	}

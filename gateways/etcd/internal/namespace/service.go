@@ -2,6 +2,7 @@ package namespace
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	rushkv "github.com/rushkv/rushkv/clients/go"
@@ -21,11 +22,19 @@ const (
 	beatsPerCheck = 25
 )
 
+// recentBeats are the durations of the last ones.
+type recentBeats [3]time.Duration
+
+// serviceTTL only allows for calls that are all slow. A single one was an outage, and must not hide the next.
+func (r recentBeats) serviceTTL() time.Duration {
+	return minGap + min(2*slices.Min(r[:]), maxAllowance)
+}
+
 // showService keeps the record alive without which no lease runs out, and restarts all timers if it has expired.
 func (n *Namespace) showService() error {
 	ctx, cancel := n.whileServing()
 	defer cancel()
-	var took time.Duration
+	var durations recentBeats
 	for beat := 0; n.config.Serving.Err() == nil && ctx.Err() == nil; beat++ {
 		started := time.Now()
 		var err error
@@ -33,12 +42,13 @@ func (n *Namespace) showService() error {
 			err = n.lookForLeases(ctx)
 		}
 		if err == nil && n.mayHaveLeases.Load() {
-			err = n.beat(ctx, minGap+min(2*took, maxAllowance))
+			err = n.beat(ctx, durations.serviceTTL())
 		}
 		if err != nil && ctx.Err() == nil {
 			return err
 		}
-		took = time.Since(started)
+		took := time.Since(started)
+		durations[beat%len(durations)] = took
 		sleep(ctx, beatInterval-took)
 	}
 	return nil
@@ -62,7 +72,7 @@ func (n *Namespace) beat(ctx context.Context, ttl time.Duration) error {
 	}
 	for isDone := false; !isDone && err == nil; {
 		err = n.writeInternal(ctx, []mvcc.Query{{Start: layout.ServiceKey}}, func(batch *mvcc.Batch) (err error) {
-			isDone, err = batch.RestartTimers()
+			isDone, err = batch.RestartTimers(ttl)
 			return err
 		})
 	}

@@ -81,7 +81,7 @@ func (g *gateway) authorize(ctx context.Context, method string, request any, cal
 		var release func()
 		var err error
 		if session, release, err = g.config.Logins.Use(ctx, token); err != nil {
-			return toStatus(err)
+			return resumable(ctx, toStatus(err))
 		}
 		defer release()
 		if !session.MayWrite && !onlyReads(method, request) {
@@ -115,7 +115,7 @@ type authService struct {
 
 func (s authService) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	token, err := s.config.Logins.Authenticate(ctx, r.Name, r.Password)
-	return &pb.AuthenticateResponse{Header: &pb.ResponseHeader{}, Token: token}, toStatus(err)
+	return &pb.AuthenticateResponse{Header: &pb.ResponseHeader{}, Token: token}, resumable(ctx, toStatus(err))
 }
 
 func (s authService) AuthStatus(ctx context.Context, _ *pb.AuthStatusRequest) (*pb.AuthStatusResponse, error) {
