@@ -192,3 +192,19 @@ def test_ten_million_changes_take_little_memory(scratch):
             results = {name: measure(node, *words) for name, words in commands.items()}
             print(changes, "changes; seconds and MiB:", results)
             assert all(mebibytes <= 256 for _, mebibytes in results.values())
+
+
+def test_an_undo_of_four_million_keys_takes_several_passes_and_little_memory(scratch):
+    url, count = scratch / "target", 4_000_000
+    with single_node() as node:
+        with tool("rushkvctl", node, "backup", "run", url, "--point-every=2s"):
+            poll("there is a backup", lambda: backups(url), WAIT_MAX)
+            lines = "".join(f'{{"key": "many/{number:07}", "value": ""}}\n' for number in range(count))
+            node.cli("import", "-", stdin=lines, timeout=1800)
+            node.cli("put", "last", "")
+            last = ["backup", "history", url, "--key=last", "--from=1m"]
+            (written,) = poll("the backup has all keys", lambda: test_backup.data(*last), WAIT_MAX)
+        start = test_backup.data("backup", "history", url, "--prefix=many/")[0]["from"]
+        seconds, mebibytes = measure(node, "restore", url, "--prefix=many/", f"--undo={start}..{written['to']}", "-y")
+        print(f"{seconds} s, {mebibytes} MiB")
+        assert mebibytes <= 256 and node.cli("count", "--prefix=many/").stdout.split()[0] == "0"

@@ -31,6 +31,8 @@ type Head struct {
 	Version uint64 `json:"version"`
 	// Epoch is the revision of the last jump, or 0.
 	Epoch int64 `json:"epoch"`
+	// Lead is how far a jump had to go beyond the clock. All later ones keep that distance.
+	Lead int64 `json:"lead,omitempty"`
 
 	Deletion *Deletion `json:"deletion,omitempty"`
 }

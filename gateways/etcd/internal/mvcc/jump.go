@@ -19,12 +19,13 @@ const (
 // again. seen is the highest revision that is known to have been used. The head must have no deletion.
 func Jump(head layout.Head, clusterID string, seen int64, now time.Time) layout.Head {
 	seen = max(seen, head.Revision)
-	clock := (now.UnixMicro() - jumpStartMicro) / jumpTick.Microseconds()
+	clock := max(now.UnixMicro()-jumpStartMicro, 0) / jumpTick.Microseconds()
 	// Such a namespace has jumped to the time in microseconds, and only that clock is ahead of the revisions that it may have lost.
 	if seen > MaxExactRevision {
 		clock = now.UnixMicro()
 	}
-	head.Revision = max(seen+1, clock)
+	head.Lead = max(head.Lead, seen+1-clock)
+	head.Revision = clock + head.Lead
 	head.Compacted = head.Revision
 	head.Epoch = head.Revision
 	head.ClusterID = clusterID

@@ -33,3 +33,11 @@ func TestRevisionsSurviveLuaForThirtyYears(t *testing.T) {
 		t.Errorf("Lua writes %d as %s", revision, written)
 	}
 }
+
+func TestANamespaceThatIsAheadOfTheClockRepeatsNoRevision(t *testing.T) {
+	now := time.Date(2027, 1, 1, 0, 0, 0, 0, time.UTC)
+	saved := Jump(layout.NewHead(""), "first", 5e13, now)
+	if restored := Jump(saved, "second", 0, now.Add(time.Second)); restored.Revision != saved.Revision+100_000 {
+		t.Errorf("a second after %d, it has jumped to %d", saved.Revision, restored.Revision)
+	}
+}

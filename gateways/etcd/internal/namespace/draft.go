@@ -1,12 +1,21 @@
 package namespace
 
 import (
+	"errors"
+	"log/slog"
 	"strings"
 	"time"
+
+	"golang.org/x/time/rate"
+
+	rushkv "github.com/rushkv/rushkv/clients/go"
 
 	"github.com/rushkv/rushkv/gateways/etcd/internal/layout"
 	"github.com/rushkv/rushkv/gateways/etcd/internal/mvcc"
 )
+
+// quotaReports exists because clients get the same error as for the quota of the namespace.
+var quotaReports = rate.Sometimes{Interval: time.Minute}
 
 // draft is a batch with the jobs that it has evaluated.
 type draft struct {
@@ -51,6 +60,11 @@ func (n *Namespace) launch(d *draft, base reading, more []mvcc.Write, queries []
 			f.committed, err = n.records.commit(n.ctx, base, head, append(writes, more...), queries...)
 			if err != errConflict {
 				n.config.OnCommit(time.Since(started), err)
+			}
+			if errors.Is(err, rushkv.ErrQuotaExceeded) {
+				quotaReports.Do(func() {
+					slog.Error("a quota of RushKV refuses all writes; raise it with rushkvctl quota set", "error", err)
+				})
 			}
 			if err == nil {
 				n.learn(f, writes)
