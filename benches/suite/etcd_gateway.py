@@ -11,6 +11,7 @@ Parts, by default all:
     disk      the size of a node's directory during MINUTES (20) of puts, while compaction keeps 30 seconds
 
 The stores take turns in a warm-up and ROUNDS (5) rounds of SAMPLE_SECONDS (8). RUSHKV_ETCD names another gateway than that of `make etcd`.
+OPERATIONS (put get first list delete) selects the rates.
 """
 
 import concurrent.futures
@@ -29,6 +30,7 @@ from .ycsb import ROUNDS, SECONDS, Server, spread
 KEYS = 100_000
 NAMESPACES = 20
 MINUTES = int(os.environ.get("MINUTES", 20))
+OPERATIONS = os.environ.get("OPERATIONS", "put get first list delete").split()
 QUOTA_BYTES = 16 << 30
 
 
@@ -66,13 +68,13 @@ def rates(program, stack):
         medians = [thousands(statistics.median(ours)), thousands(statistics.median(theirs))]
         return [name, *medians, spread([one / other for one, other in rounds], ".2f")]
 
+    def measure(name):
+        if name != "delete":
+            return [take_turns(name) for _ in range(1 + ROUNDS)][1:]
+        return [(take_turns("delete"), take_turns("fill"))[0] for _ in range(ROUNDS)]
+
     take_turns("fill")
-    rows = [row(name, [take_turns(name) for _ in range(1 + ROUNDS)][1:]) for name in ("put", "get", "first", "list")]
-    deletions = []
-    for _ in range(ROUNDS):
-        deletions.append(take_turns("delete"))
-        take_turns("fill")
-    table(["keys per second", "gateway", "etcd", "ratio"], [*rows, row("delete", deletions)])
+    table(["keys per second", "gateway", "etcd", "ratio"], [row(name, measure(name)) for name in OPERATIONS])
 
 
 def three(program, stack):

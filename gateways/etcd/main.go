@@ -24,7 +24,7 @@ import (
 // version is set by the build.
 var version = "development"
 
-const usage = `Serve etcd's API from a RushKV cluster.
+const usage = `Serve etcd's API from a RushKV cluster. This is a preview.
 
 Usage:
   rushkv-etcd [FLAGS]          Serve one namespace until SIGTERM

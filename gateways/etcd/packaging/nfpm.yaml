@@ -8,7 +8,7 @@ maintainer: ${MAINTAINER}
 homepage: https://github.com/rushkv/rushkv
 license: MIT
 description: |-
-  gateway that serves etcd's API from RushKV
+  gateway that serves etcd's API from RushKV (preview)
   Programs that need etcd connect to this gateway, which keeps their data in a
   RushKV cluster. It has no state of its own.
 depends: [systemd]
