@@ -128,9 +128,10 @@ func TestALoginNeedsRightsAndEndsWithThem(t *testing.T) {
 	ended := <-watch
 	require.ErrorIs(t, ended.Err(), rpctypes.ErrInvalidAuthToken)
 	require.Error(t, <-waiting)
-	rig.Await(t, "both gateways refuse the user", func() bool {
-		return errOf(writing.Get(ctx, "k")) != nil && errOf(writing.Get(ctx, "k")) != nil
-	})
+	for _, gateway := range []*rig.Server{open, closed} {
+		rig.Await(t, "the gateway refuses the user", func() bool { return errOf(logIn(t, "app", app.Token, nil, gateway)) != nil })
+	}
+	require.Error(t, errOf(writing.Get(ctx, "k")))
 	require.NoError(t, errOf(reading.Get(ctx, "k")))
 }
 
