@@ -84,6 +84,9 @@ func run(args []string) error {
 	if err := settings.Complete(flags); err != nil {
 		return invalidError{err}
 	}
+	if settings.AboveRevision != 0 && flags.NArg() == 0 {
+		return invalidError{errors.New("above-revision is only for adopt; run rushkv-etcd adopt with it, and start the gateway without it")}
+	}
 	client, err := rushkv.New(rushkv.Config{URL: settings.RushKVURL, TokenFile: settings.RushKVTokenFile})
 	if err != nil {
 		return invalidError{err}

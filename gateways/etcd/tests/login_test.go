@@ -21,6 +21,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"go.uber.org/zap"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
 	"github.com/rushkv/rushkv/gateways/etcd/tests/rig"
@@ -196,4 +197,16 @@ func TestAnOpenClusterHasNoLogins(t *testing.T) {
 	flags := []string{"--rushkv-url=" + s.node, "--listen-client-urls=http://" + rig.FreeAddress(), "--require-login"}
 	output, _ := exec.CommandContext(ctx, rig.Program(t, "RUSHKV_ETCD"), flags...).CombinedOutput()
 	require.Contains(t, string(output), "the cluster has no users")
+}
+
+func TestCallsWithoutALoginAreBoundedOnTheirOwn(t *testing.T) {
+	s := start(t)
+	health := healthpb.NewHealthClient(s.gateway.Client().ActiveConnection())
+	var last healthpb.Health_WatchClient
+	for range 16_384 {
+		last = rig.Must(health.Watch(s.ctx, &healthpb.HealthCheckRequest{}))
+	}
+	rig.Must(last.Recv())
+	rig.Await(t, "they have all of their places", func() bool { return errOf(health.Check(s.ctx, &healthpb.HealthCheckRequest{})) != nil })
+	s.put("k", "")
 }

@@ -99,12 +99,14 @@ mod slow {
     #[test]
     fn an_undo_passes_a_damaged_point_and_announces_the_keys_that_have_outlived_their_deadline() {
         let dir = tempfile::tempdir().unwrap();
-        let (target, site) = (&path(&dir, "target"), Site::start());
+        let target = &path(&dir, "target");
+        let site = Site::start();
         ok(site.cli(&["put", "shop/price", "right"]));
         let runner = site.spawn(&["backup", "run", target, "--point-every=2s"]);
         site.next_point(target);
         ok(site.cli(&["put", "shop/offer", "today", "--ttl=8s"]));
-        let deadline = Instant::now() + Duration::from_secs(8);
+        // The undo dates a deadline by the points, so it needs some margin.
+        ok(site.cli(&["put", "timer", "", "--ttl=9s"]));
         let before = site.next_point(target);
         // On a slow machine, the offer has expired by now.
         let has_outlived = site.cli(&["put", "shop/offer", "for ever", "--if-exists"]).status.success();
@@ -112,7 +114,7 @@ mod slow {
         let damaged = files_of(target, "point").pop().unwrap();
         ok(site.cli(&["put", "shop/price", "wrong"]));
         let window = format!("--undo={before}..{}", site.next_point(target));
-        std::thread::sleep(deadline.saturating_duration_since(Instant::now()) + Duration::from_secs(1));
+        until("the old deadline has passed", || !site.keys().contains_key("timer"));
         fs::write(damaged, "damaged").unwrap();
 
         let history = ok(site.ctl(&["backup", "history", target, "--key=shop/price"]));

@@ -13,3 +13,21 @@ func TestLocalURLsAreThoseThatNameNoParticularMachine(t *testing.T) {
 		}
 	}
 }
+
+func TestClientsBeyondLoopbackHaveToLogInByDefault(t *testing.T) {
+	for _, test := range []struct {
+		config Config
+		host   string
+		want   bool
+	}{
+		{Config{}, "10.0.0.1", true},
+		{Config{}, "0.0.0.0", true},
+		{Config{}, "localhost", false},
+		{Config{Insecure: true}, "10.0.0.1", false},
+		{Config{Insecure: true, RequireLogin: true}, "localhost", true},
+	} {
+		if test.config.NeedsLogin(test.host) != test.want {
+			t.Errorf("%+v", test)
+		}
+	}
+}

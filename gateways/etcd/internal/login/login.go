@@ -30,6 +30,9 @@ const (
 	idleTimeout = time.Minute
 	// maxFirstChecks is low, because each opens a connection to the cluster, also for a wrong password.
 	maxFirstChecks = 8
+	// maxWaiting limits the calls with a token that has no session yet. Each holds a place among the calls of the gateway, so wrong passwords
+	// could otherwise take all of them.
+	maxWaiting = 1024
 )
 
 // Logins are those for one namespace. Their errors are those of etcd, or of the library.
@@ -39,8 +42,8 @@ type Logins struct {
 	url    string
 	prefix string
 
-	firstChecks *semaphore.Weighted
-	mu          sync.Mutex
+	waiting, firstChecks *semaphore.Weighted
+	mu                   sync.Mutex
 	// sessions only has valid tokens, by their hashes.
 	sessions map[[sha256.Size]byte]*Session
 }
@@ -68,6 +71,7 @@ func New(ctx context.Context, own *rushkv.Client, url, namespace string) *Logins
 		own:         own,
 		url:         url,
 		prefix:      layout.Prefix(namespace),
+		waiting:     semaphore.NewWeighted(maxWaiting),
 		firstChecks: semaphore.NewWeighted(maxFirstChecks),
 		sessions:    map[[sha256.Size]byte]*Session{},
 	}
@@ -136,6 +140,10 @@ func (l *Logins) join(hash [sha256.Size]byte, fresh *Session) *Session {
 }
 
 func (l *Logins) open(ctx context.Context, hash [sha256.Size]byte, password string) (*Session, error) {
+	if !l.waiting.TryAcquire(1) {
+		return nil, rpctypes.ErrGRPCRequestTooManyRequests
+	}
+	defer l.waiting.Release(1)
 	if err := l.firstChecks.Acquire(ctx, 1); err != nil {
 		return nil, err
 	}

@@ -89,7 +89,8 @@ func (n *Namespace) learn(f *flight, writes []mvcc.Write) {
 
 // await returns what the next batch starts from. Without that, the batch has to be evaluated again, as after a conflict.
 func (f *flight) await() (reading, error) {
-	if <-f.landed; f.err != nil || f.committed.etag == "" {
+	<-f.landed
+	if f.err != nil || f.committed.etag == "" {
 		return reading{}, errConflict
 	}
 	return f.committed, nil

@@ -196,7 +196,8 @@ func (w *writer) evaluate(d *draft) error {
 		w.running = next
 		err := d.Apply(next.meter.Reserve, next.request)
 		w.running = nil
-		if d.isClosed = err == mvcc.ErrFull; d.isClosed {
+		if err == mvcc.ErrFull {
+			d.isClosed = true
 			break
 		}
 		// An error that is not meant for the client comes from the store, and concerns the whole batch.
@@ -204,7 +205,9 @@ func (w *writer) evaluate(d *draft) error {
 			return err
 		}
 		next.isStaged = d.Head().Deletion != nil
-		d.jobs, d.results, w.jobs = append(d.jobs, next), append(d.results, err), w.jobs[1:]
+		d.jobs = append(d.jobs, next)
+		d.results = append(d.results, err)
+		w.jobs = w.jobs[1:]
 	}
 	return nil
 }
@@ -255,7 +258,8 @@ func (w *writer) commit(d *draft) (*draft, error) {
 	ticket := w.turn.suspend()
 	next := w.newDraft(mvcc.Snapshot{Head: sent.index.Head(), Index: sent.index}, sent.await)
 	isUsable := w.evaluateDuring(sent, next) == nil
-	if <-sent.landed; sent.err != nil {
+	<-sent.landed
+	if sent.err != nil {
 		w.turn.resume(ticket)
 	} else {
 		w.turn.noteCommit(sent.committed.Results)
@@ -270,7 +274,8 @@ func (w *writer) commit(d *draft) (*draft, error) {
 // evaluateDuring gives up at a job with hints, because the next attempt reads those of all jobs together.
 func (w *writer) evaluateDuring(sent *flight, d *draft) error {
 	for hasLanded := false; ; {
-		if w.updateJobs(); slices.ContainsFunc(w.jobs, func(next *job) bool { return len(next.hints) > 0 }) {
+		w.updateJobs()
+		if slices.ContainsFunc(w.jobs, func(next *job) bool { return len(next.hints) > 0 }) {
 			return errNeedsRead
 		}
 		if err := w.evaluate(d); err != nil || d.isClosed || len(d.jobs) >= maxJobs || hasLanded {

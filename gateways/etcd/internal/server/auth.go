@@ -17,7 +17,7 @@ import (
 )
 
 var (
-	// publicMethods need no login. Patroni lists the members before it logs in.
+	// publicMethods need no login. They show nothing of the keys, and a client may use them to choose where it logs in.
 	publicMethods = []string{
 		pb.Auth_Authenticate_FullMethodName,
 		pb.Auth_AuthStatus_FullMethodName,

@@ -24,7 +24,8 @@ import (
 )
 
 const (
-	// maxCalls limits the streams of watchers, and separately all other calls. So idle watchers keep no lease from being renewed.
+	// maxCalls limits the streams of watchers, the calls that need no login, and all others, each separately. So neither idle watchers
+	// nor strangers keep a lease from being renewed.
 	maxCalls = 16_384
 	// maxMessageBytes is etcd's, so a request that is a little too large gets etcd's error.
 	maxMessageBytes = 2 << 20
@@ -99,7 +100,7 @@ func unsupported(method string) error {
 
 func (g *gateway) interceptCall(ctx context.Context, request any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 	var response any
-	err := g.admit(ctx, g.calls, info.FullMethod, request, func(ctx context.Context) error {
+	err := g.admit(ctx, info.FullMethod, request, func(ctx context.Context) error {
 		requestMeter := g.config.Budget.Meter(freeBytes)
 		defer requestMeter.Release()
 		if message, ok := request.(proto.Message); ok {
@@ -131,17 +132,20 @@ func meterOf(ctx context.Context) *budget.Meter {
 }
 
 func (g *gateway) interceptStream(service any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
-	running := g.calls
-	if info.FullMethod == pb.Watch_Watch_FullMethodName {
-		running = g.watches
-	}
-	return g.admit(stream.Context(), running, info.FullMethod, nil, func(ctx context.Context) error {
+	return g.admit(stream.Context(), info.FullMethod, nil, func(ctx context.Context) error {
 		return handle(service, admittingStream{stream, g.codec, ctx})
 	})
 }
 
 // admit runs a call, unless there are too many, or its client may not make it.
-func (g *gateway) admit(ctx context.Context, running chan struct{}, method string, request any, call func(context.Context) error) error {
+func (g *gateway) admit(ctx context.Context, method string, request any, call func(context.Context) error) error {
+	running := g.calls
+	switch {
+	case method == pb.Watch_Watch_FullMethodName:
+		running = g.watches
+	case slices.Contains(publicMethods, method):
+		running = g.publicCalls
+	}
 	return g.metrics.observe(method, func() error {
 		select {
 		case running <- struct{}{}:

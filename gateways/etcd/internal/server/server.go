@@ -65,9 +65,9 @@ type gateway struct {
 	metrics    *Metrics
 	// stopping ends the streams, for which a stop would otherwise wait.
 	stopping context.Context
-	// These have a token for each stream of watchers, and for each other call.
-	watches, calls chan struct{}
-	codec          codec
+	// These have a token for each stream of watchers, for each call that needs no login, and for each other call.
+	watches, publicCalls, calls chan struct{}
+	codec                       codec
 }
 
 // Serve returns nil after the context has ended, or the error of a socket. The supervisor has to run until then.
@@ -75,13 +75,14 @@ func Serve(until context.Context, config Config, supervisor *namespace.Superviso
 	ctx, stop := context.WithCancelCause(until)
 	defer stop(nil)
 	g := &gateway{
-		config:     config,
-		supervisor: supervisor,
-		metrics:    metrics,
-		stopping:   ctx,
-		calls:      make(chan struct{}, maxCalls),
-		watches:    make(chan struct{}, maxCalls),
-		codec:      newCodec(),
+		config:      config,
+		supervisor:  supervisor,
+		metrics:     metrics,
+		stopping:    ctx,
+		calls:       make(chan struct{}, maxCalls),
+		publicCalls: make(chan struct{}, maxCalls),
+		watches:     make(chan struct{}, maxCalls),
+		codec:       newCodec(),
 	}
 	metrics.describe(g)
 

@@ -154,7 +154,9 @@ func (s *Stream) deliver(ctx context.Context, w *watcher, changes []layout.Chang
 			count := w.nextResponse(changes[:len(events)])
 			revision := changes[count-1].Revision
 			response := responseAt(revision, w.id)
-			response.Events, events, changes = events[:count], events[count:], changes[count:]
+			response.Events = events[:count]
+			events = events[count:]
+			changes = changes[count:]
 			response.Fragment = len(changes) > 0 && changes[0].Revision == revision
 			if err := s.Send(response); err != nil {
 				return err

@@ -27,7 +27,8 @@ pub async fn show(args: History, printer: &mut Printer) -> Outcome {
 
 /// Returns what is wrong with a segment that it could not read.
 async fn print(catalog: &Catalog, args: &History, printer: &mut Printer) -> Result<Option<String>> {
-    let (from, to) = (args.from.unwrap_or(0), args.to.unwrap_or(u64::MAX));
+    let from = args.from.unwrap_or(0);
+    let to = args.to.unwrap_or(u64::MAX);
     let chain = Chain::of(catalog)?;
     let (oldest, newest, steps) = (chain.first, chain.last, chain.within(from, to));
     let reach = format!("reach from {} to {}", text::exact_time(oldest.at), text::exact_time(newest.at));

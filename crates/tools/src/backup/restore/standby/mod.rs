@@ -237,7 +237,8 @@ impl Standby<'_> {
     }
 
     async fn advance(&mut self, stage: Stage, printer: &mut Printer) -> Result<Progress> {
-        let (timeline, newest) = (&self.catalog.timeline, self.catalog.newest()?);
+        let timeline = &self.catalog.timeline;
+        let newest = self.catalog.newest()?;
         match stage {
             Stage::Promoted => return Ok(Progress::Promoted),
             Stage::Sealed(point) => return Ok(Progress::Sealed(self.name(&point)?)),

@@ -52,7 +52,8 @@ mod tests {
     fn a_follower_resumes_where_it_was_killed() {
         let following = restore(STANDBY_FOLLOWS);
         let stage = |mark: &Mark, is_done| Stage::of(&following, Some(mark.clone()), is_done).unwrap();
-        let (load, step) = (mark(0, "", "p"), mark(1, "p", "q"));
+        let load = mark(0, "", "p");
+        let step = mark(1, "p", "q");
         assert_eq!(Stage::of(&following, None, false), Some(Stage::Loading(following.clone())));
         assert_eq!(stage(&load, false), Stage::Loading(following.clone()));
         assert_eq!(stage(&load, true), Stage::At(load));

@@ -66,17 +66,18 @@ pub async fn undo(
     client: &Client,
     printer: &mut Printer,
 ) -> Outcome {
-    let is_current = wait_for_point(&mut catalog, wanted.to, printer).await?;
+    let started = text::unix_ms();
+    wait_for_point(&mut catalog, started, wanted.to, printer).await?;
     let job = async |catalog: &Catalog, printer: &mut Printer| {
-        run(catalog, is_current, wanted, args, cluster, client, printer).await
+        run(catalog, started, wanted, args, cluster, client, printer).await
     };
     Box::pin(chain::around_damaged_points(catalog, printer, job)).await
 }
 
-/// `is_current` says whether the catalog has a point that is newer than the command.
+/// `started` is the Unix time at which the command began.
 async fn run(
     catalog: &Catalog,
-    is_current: bool,
+    started: u64,
     wanted @ Window { from, to }: Window,
     args: &Restore,
     cluster: &IdentifyResponse,
@@ -109,7 +110,7 @@ async fn run(
         shares.push(made.share);
     }
     let mut is_whole = warn_of_gaps(&gaps, Window { from: first.from.at, to: last.to.at }, wanted, printer);
-    if !is_current || *newest.name.backup.cluster_id != *cluster.cluster_id {
+    if newest.at < started || *newest.name.backup.cluster_id != *cluster.cluster_id {
         printer.message(&format!(
             "warning: no backup has followed this cluster since {}; a key that was written and deleted again since then \
              looks unchanged, and comes back",
@@ -165,9 +166,8 @@ async fn run(
 }
 
 /// While a runner adds points, waits for the one that ends the window. If that takes only seconds, it also waits for one that
-/// is newer than this command: a key that was written and deleted again since would look unchanged. Returns whether it has that point.
-async fn wait_for_point(catalog: &mut Catalog, end: u64, printer: &mut Printer) -> Result<bool> {
-    let started = text::unix_ms();
+/// is newer than this command: a key that was written and deleted again since would look unchanged.
+async fn wait_for_point(catalog: &mut Catalog, started: u64, end: u64, printer: &mut Printer) -> Result<()> {
     let mut is_noted = false;
     loop {
         let newest = Chain::of(catalog)?.last;
@@ -175,7 +175,7 @@ async fn wait_for_point(catalog: &mut Catalog, end: u64, printer: &mut Printer) 
         let is_running =
             catalog.is_continuous(newest) && text::unix_ms() <= newest.at + late_after(interval_ms);
         if !is_running || newest.at >= if interval_ms <= WAIT_MAX_MS { end.max(started) } else { end } {
-            return Ok(newest.at >= started);
+            return Ok(());
         }
         if !std::mem::replace(&mut is_noted, true) {
             printer.message("Waiting for the next point of the backup.");
