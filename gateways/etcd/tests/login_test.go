@@ -202,11 +202,10 @@ func TestAnOpenClusterHasNoLogins(t *testing.T) {
 func TestCallsWithoutALoginAreBoundedOnTheirOwn(t *testing.T) {
 	s := start(t)
 	health := healthpb.NewHealthClient(s.gateway.Client().ActiveConnection())
-	var last healthpb.Health_WatchClient
+	watch := func() healthpb.Health_WatchClient { return rig.Must(health.Watch(s.ctx, &healthpb.HealthCheckRequest{})) }
 	for range 16_384 {
-		last = rig.Must(health.Watch(s.ctx, &healthpb.HealthCheckRequest{}))
+		watch()
 	}
-	rig.Must(last.Recv())
-	rig.Await(t, "they have all of their places", func() bool { return errOf(health.Check(s.ctx, &healthpb.HealthCheckRequest{})) != nil })
+	rig.Await(t, "they have all of their places", func() bool { return errOf(watch().Recv()) != nil })
 	s.put("k", "")
 }
