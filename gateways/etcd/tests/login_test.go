@@ -202,7 +202,9 @@ func TestAnOpenClusterHasNoLogins(t *testing.T) {
 func TestCallsWithoutALoginAreBoundedOnTheirOwn(t *testing.T) {
 	s := start(t)
 	health := healthpb.NewHealthClient(s.gateway.Client().ActiveConnection())
-	watch := func() healthpb.Health_WatchClient { return rig.Must(health.Watch(s.ctx, &healthpb.HealthCheckRequest{})) }
+	watch := func() healthpb.Health_WatchClient {
+		return rig.Must(health.Watch(s.ctx, &healthpb.HealthCheckRequest{}))
+	}
 	for range 16_384 {
 		watch()
 	}
